@@ -1,7 +1,7 @@
 """Decides from successive observations whether a service has converged or failed (pure).
 
 Every command that waits for a service uses this verdict. `cluster.terminal.progress` displays
-it for one service, and `cluster.cli.stack.progress` for a stack. Times are monotonic seconds.
+it for one service, and `cluster.stack.progress` for a stack. Times are monotonic seconds.
 """
 
 from __future__ import annotations

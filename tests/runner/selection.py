@@ -27,10 +27,14 @@ _MANUAL_TESTS = (
     f"{_UNIT}/test_docs.py",
     f"{_UNIT}/test_troubleshooting.py",
 )
+_CLIENT_TESTS = (f"{_UNIT}/cli", f"{_UNIT}/stack", f"{_UNIT}/terminal")
 TABLE = {
-    "cluster/api": (f"{_UNIT}/cli",),
-    "cluster/client": (f"{_UNIT}/cli",),
-    "cluster/compose": (f"{_UNIT}/cli/stack",),
+    "cluster/api": _CLIENT_TESTS,
+    "cluster/cli": (f"{_UNIT}/stack", f"{_UNIT}/terminal"),
+    "cluster/client": _CLIENT_TESTS,
+    "cluster/compose": (f"{_UNIT}/stack",),
+    "cluster/stack": (f"{_UNIT}/cli", f"{_UNIT}/compose"),
+    "cluster/terminal": _CLIENT_TESTS,
     "cluster/ca": (f"{_UNIT}/dispatch",),
     "cluster/consensus": (f"{_PROTOCOLS}/test_raft_*",),
     "cluster/model": (f"{_UNIT}/control", f"{_UNIT}/formats", f"{_UNIT}/test_service_fields.py"),

@@ -21,6 +21,7 @@ IN_PROCESS_TESTS = (
     "tests/unit/dispatch",
     "tests/unit/formats",
     "tests/unit/gossip",
+    "tests/unit/stack",
     "tests/unit/store",
     "tests/unit/swarm_import",
     "tests/unit/terminal",

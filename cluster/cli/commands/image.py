@@ -137,7 +137,7 @@ def push(*, name: str, all_tags: bool, quiet: bool) -> None:
 
     Uses the credentials that `docker login` or `skopeo login` has saved on this computer.
     """
-    from cluster.cli.stack.images import login_header  # noqa: PLC0415  (slow to import)
+    from cluster.stack.images.resolver import login_header  # noqa: PLC0415  (slow to import)
 
     is_tagged = ":" in name.rpartition("/")[2]
     if is_tagged and all_tags:
@@ -177,8 +177,8 @@ def load(*, source: Path, tags: tuple[str, ...], quiet: bool) -> None:
     Sends only the layers that the node does not have. The archive may be compressed with gzip,
     bzip2 or xz. Services can use a tag only after you name it, with --tag or `image tag`.
     """
-    from cluster.cli.image_source import STANDARD_INPUT  # noqa: PLC0415
-    from cluster.cli.upload import upload_images  # noqa: PLC0415  (slow to import)
+    from cluster.stack.images.image_source import STANDARD_INPUT  # noqa: PLC0415
+    from cluster.stack.images.upload import upload_images  # noqa: PLC0415  (slow to import)
 
     if source == STANDARD_INPUT and sys.stdin.isatty():
         raise click.UsageError("no archive to load: use --input or redirect standard input")

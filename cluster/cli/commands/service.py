@@ -161,7 +161,7 @@ def _with_pinned_image(
         CliError: If an update cannot look up its tag. The nodes would start the image that they
             have stored under that tag, so the update would succeed with the old version.
     """
-    from cluster.cli.stack.images import ImageResolver, login_header  # noqa: PLC0415  (slow import)
+    from cluster.stack.images.resolver import ImageResolver, login_header  # noqa: PLC0415  (slow import)
 
     has_login = bool(options["with_registry_auth"])
     if options["no_resolve_image"] or (is_update and not options["image"]):

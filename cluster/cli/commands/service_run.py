@@ -63,7 +63,7 @@ def run(
     with the command's exit code.
     """
     from cluster.cli.commands.tasks.job_storage import with_same_files  # noqa: PLC0415
-    from cluster.cli.stack.derived_jobs import derived_job  # noqa: PLC0415
+    from cluster.stack.derived_jobs import derived_job  # noqa: PLC0415
 
     command = command[1:] if command[:1] == ("--",) else command
     if not command:

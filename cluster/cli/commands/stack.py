@@ -17,22 +17,22 @@ import click
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.tasks.task import show_tasks
-from cluster.cli.stack.lock import UNKNOWN_START, check_not_overtaken, locked, read_start
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.release import RELEASE_LABEL
+from cluster.stack.lock import UNKNOWN_START, check_not_overtaken, locked, read_start
 from cluster.terminal.options import client, detach_options, format_option, list_options
 from cluster.terminal.output import Table, echo, image_name, show, time_fields
 from cluster.terminal.values import filters as parse_filters
 
 if TYPE_CHECKING:
-    from cluster.cli.stack.deploy import Deployment
-    from cluster.cli.stack.images import ImageResolver
     from cluster.compose.project import Project
     from cluster.compose.stack import Stack
     from cluster.compose.tree import Problem
+    from cluster.stack.images.resolver import ImageResolver
+    from cluster.stack.plan import Deployment
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
@@ -149,11 +149,11 @@ def deploy(
     Changes are applied in stages, along `depends_on` and `pre_start`. --detach skips only the wait
     after the last stage.
     """
-    from cluster.cli.stack.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
-    from cluster.cli.stack.history import History  # noqa: PLC0415
-    from cluster.cli.stack.images import ImageResolver  # noqa: PLC0415
-    from cluster.cli.stack.progress import wait_until_up  # noqa: PLC0415
-    from cluster.cli.stack.recording import Recorder  # noqa: PLC0415
+    from cluster.stack.images.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
+    from cluster.stack.images.resolver import ImageResolver  # noqa: PLC0415
+    from cluster.stack.progress import wait_until_up  # noqa: PLC0415
+    from cluster.stack.releases.history import History  # noqa: PLC0415
+    from cluster.stack.releases.recording import Recorder  # noqa: PLC0415
 
     start = UNKNOWN_START if dry_run else read_start(client())
     project = _load(files, env_files, profiles, name)
@@ -202,7 +202,7 @@ def deploy(
 @format_option
 def history(*, name: str, style: str) -> None:
     """List the last five releases of a stack."""
-    from cluster.cli.stack.history import History  # noqa: PLC0415
+    from cluster.stack.releases.history import History  # noqa: PLC0415
 
     found = History(client(), name)
     if not found.releases:
@@ -246,8 +246,8 @@ def rollback(
     Asks before it changes a service that has a writable volume, or that would admit more clients.
     Mounts, secret values, placement and replica counts stay as they are, and no migration runs.
     """
-    from cluster.cli.stack.history import History  # noqa: PLC0415
-    from cluster.cli.stack.rollback import roll_back  # noqa: PLC0415
+    from cluster.stack.releases.history import History  # noqa: PLC0415
+    from cluster.stack.releases.rollback import roll_back  # noqa: PLC0415
 
     start = read_start(client())
     found = History(_locked_client(name, start), name)
@@ -289,7 +289,7 @@ def config(
 def _load(
     files: tuple[str, ...], env_files: tuple[str, ...], profiles: tuple[str, ...], name: str = ""
 ) -> Project:
-    from cluster.cli.stack.loading import load_project  # noqa: PLC0415
+    from cluster.stack.loading import load_project  # noqa: PLC0415
 
     project = _checked(load_project, files, env_files, profiles, name)
     _warn(project.warnings)
@@ -297,7 +297,7 @@ def _load(
 
 
 def _warn(warnings: Iterable[Problem]) -> None:
-    from cluster.cli.stack.report import relative_location  # noqa: PLC0415
+    from cluster.stack.report import relative_location  # noqa: PLC0415
 
     for warning in dict.fromkeys(warnings):
         echo(f"warning: {relative_location(warning)}", err=True)
@@ -319,9 +319,9 @@ def _planner(
     quiet: bool,
 ) -> Callable[[], Deployment]:
     """Return a function that plans with the current images, and prints each message only once."""
-    from cluster.cli.stack.completions import Completions  # noqa: PLC0415
-    from cluster.cli.stack.deploy import plan_deployment  # noqa: PLC0415
-    from cluster.cli.stack.local_sources import with_storage  # noqa: PLC0415
+    from cluster.stack.completions import Completions  # noqa: PLC0415
+    from cluster.stack.plan import plan_deployment  # noqa: PLC0415
+    from cluster.stack.storage.local_sources import with_storage  # noqa: PLC0415
 
     shown: set[str] = set()
 
@@ -357,8 +357,8 @@ def _planner(
 
 def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
     """Call a function of `cluster.compose`, and convert its errors to a `CliError`."""
-    from cluster.cli.stack.report import relative_location  # noqa: PLC0415
     from cluster.compose.tree import ComposeError  # noqa: PLC0415
+    from cluster.stack.report import relative_location  # noqa: PLC0415
 
     try:
         return function(*arguments)
@@ -367,8 +367,8 @@ def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
 
 
 def _translated(project: Project) -> Stack:
-    from cluster.cli.stack.project_files import read_project_file  # noqa: PLC0415
     from cluster.compose.stack import translate  # noqa: PLC0415
+    from cluster.stack.project_files import read_project_file  # noqa: PLC0415
 
     name = project.name
     if not _NAME.fullmatch(name):

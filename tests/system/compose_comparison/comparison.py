@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, cast
 from unittest import mock
 
-from cluster.cli.stack.loading import load_project
 from cluster.client.errors import CliError
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
+from cluster.stack.loading import load_project
 from tests.system.compose_comparison.cases import Case
 from tests.system.compose_comparison.expected import Json, expected, file_path
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.stack.build import choose_platform
-from cluster.cli.stack.builders import Builder, find_builder
 from cluster.client.errors import CliError
 from cluster.compose.build import Build
 from cluster.compose.tree import ComposeError
+from cluster.stack.images.build import choose_platform
+from cluster.stack.images.builders import Builder, find_builder
 from tests.unit.compose.projects import VARIABLES, stack_of
 
 

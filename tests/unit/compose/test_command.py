@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.cli.stack import progress
-from cluster.cli.stack.prediction import missing_source_error
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
 from cluster.model.templates import expand
+from cluster.stack import progress
+from cluster.stack.prediction import missing_source_error
 from cluster.state.changes import PutService
 from cluster.state.secrets_configs import references
 from cluster.terminal import service_watch

@@ -12,8 +12,6 @@ import pytest
 
 from cluster.agent.state_file import StateFile
 from cluster.ca.tokens import format_token, parse_token_untrusted
-from cluster.cli.stack.history import History
-from cluster.cli.stack.releases import Result
 from cluster.client import contexts
 from cluster.client.json_object import JsonObject
 from cluster.images import catalog as image_catalog
@@ -23,6 +21,8 @@ from cluster.node.storage import directories, gossip_keys
 from cluster.node.storage.backup import open_untrusted
 from cluster.node.storage.keystore import KeyStore
 from cluster.runtime.logs import LogReader
+from cluster.stack.releases.history import History
+from cluster.stack.releases.release import Result
 from cluster.state.codec import decode_snapshot
 from cluster.volumes.catalog import Catalog
 from tests.formats import RECORDS, SAMPLES_FILE, recorded_versions

@@ -9,7 +9,7 @@ import pytest
 from cluster.client.json_object import JsonObject
 from cluster.terminal.service_status import JOB_ENDED
 from cluster.terminal.task_wait import NodeDownError, UnschedulableError, wait_for_task
-from tests.unit.cli.stack.slow_database import Cluster
+from tests.unit.stack.slow_database import Cluster
 
 PARENT_STOPS_AT = 100
 

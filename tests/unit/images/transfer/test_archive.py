@@ -193,7 +193,7 @@ def test_helper_is_stopped_when_time_or_disk_runs_out(monkeypatch: pytest.Monkey
 
 
 def test_truncated_archive_is_reported() -> None:
-    """`tests.unit.cli.test_image_source` tries many more, with the same tar reader."""
+    """`tests.unit.stack.images.test_image_source` tries many more, with the same tar reader."""
     for content in (archive(DOCKER)[:1024], gzip.compress(archive(DOCKER))[:-100]):
         with pytest.raises(ImageError, match="truncated"):
             images_of(content)

@@ -1,0 +1,1 @@
+"""Builds, uploads and resolves the images of a stack."""

@@ -1,0 +1,96 @@
+"""Selects the files of a project as `docker compose` does, and loads them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from cluster.client.errors import CliError
+from cluster.compose.environment import dotenv, read_env_files
+from cluster.compose.project import Project, load, refers_to_name
+from cluster.compose.tree import Location, Problems, YamlNode
+from cluster.stack.project_files import link_error, read_project_file
+from cluster.terminal.output import echo
+
+_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
+          "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
+"""Default Compose file names. The first one that exists in the working directory is used."""
+_OVERRIDES = ("compose.override.yml", "compose.override.yaml", "docker-compose.override.yml",
+              "docker-compose.override.yaml")  # fmt: skip
+"""As in `docker compose`, the first one that exists is merged into a default Compose file."""
+
+
+def load_project(
+    files: Sequence[str], env_files: Sequence[str], profiles: Sequence[str], name: str = ""
+) -> Project:
+    """Load the project that the command line selects. Each empty argument has a default.
+
+    Raises:
+        CliError: If there is no Compose file.
+        ComposeError: If a file is invalid or cannot be read.
+    """
+    env = _EnvFiles()
+    variables = dict(os.environ)
+    if name:
+        variables["COMPOSE_PROJECT_NAME"] = name
+    env_files = env_files or [it for it in variables.get("COMPOSE_ENV_FILES", "").split(",") if it]
+    start = Path(files[0]).absolute().parent if files else Path.cwd()
+    variables = env.add(variables, env_files, start)
+    paths = [str(Path(it).absolute()) for it in files or _default_files(variables)]
+    directory = Path(paths[0]).parent
+    if directory != start and not env_files:
+        variables = env.add(variables, (), directory)
+    read = partial(read_project_file, str(directory), files)
+    project = load(paths, variables, read, profiles, default_name=Path.cwd().name)
+    warnings = (*env.problems.warnings, *project.warnings)
+    return replace(project, warnings=warnings, uses_name=project.uses_name or env.uses_name)
+
+
+class _EnvFiles:
+    """Reads the files that provide the variables for interpolation."""
+
+    def __init__(self) -> None:
+        self.problems = Problems()
+        self.uses_name = False
+
+    def add(
+        self, variables: dict[str, str], named: Sequence[str], directory: Path
+    ) -> dict[str, str]:
+        """Add the variables of the `named` files, or else those of the directory's `.env`."""
+
+        def read(path: str) -> bytes:
+            # The user chose the named files, so they may be links.
+            content = (
+                Path(path).read_bytes() if named else read_project_file(str(directory), (), path)
+            )
+            self.uses_name |= refers_to_name(content)
+            return content
+
+        files = dotenv(str(directory))
+        if named:
+            option = Location("--env-file", 0, str(Path.cwd()))
+            files = YamlNode([YamlNode(it, option) for it in named], option)
+        elif os.environ.get("COMPOSE_DISABLE_ENV_FILE", "").lower() in ("1", "t", "true"):
+            return variables
+        return read_env_files(files, variables, read, self.problems) | variables
+
+
+def _default_files(variables: Mapping[str, str]) -> list[str]:
+    if selected := variables.get("COMPOSE_FILE"):
+        paths = selected.split(variables.get("COMPOSE_PATH_SEPARATOR") or ":")
+        # The first file sets the project's directory, against which all later paths are checked.
+        for path in paths:
+            if error := link_error(path, str(Path.cwd())):
+                raise CliError(f"invalid COMPOSE_FILE: {error}")
+        return paths
+    path = next((name for name in _FILES if Path(name).is_file()), "")
+    if not path:
+        raise CliError(f"no Compose file found: specify one with -c, or create {_FILES[0]}")
+    override = next((name for name in _OVERRIDES if Path(name).is_file()), "")
+    if override and "compose" in path:
+        echo(f"note: {override} is merged: to omit it, use -c {path}", err=True)
+        return [path, override]
+    return [path]

@@ -1,0 +1,96 @@
+"""Asks the cluster for the reasons why a planned stack deployment would fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from cluster.client.api import Client, segment
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import Json
+from cluster.compose.plan import StackAction
+from cluster.model.problems import NEW_SOURCE_REMEDY, REMEDIES, task_remedy
+from cluster.model.syntax.text import printable
+from cluster.model.task import Reason, missing_source_reason
+from cluster.stack.images.resolver import NODE_TIMEOUT_S, ImageResolver
+from cluster.stack.stages import Step
+from cluster.terminal.output import echo
+
+
+def run_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[JsonObject]:
+    """Return the result that each of a stack's steps would have. This changes nothing.
+
+    `cluster.api.swarm.stack_trial` describes a result. It is empty for a step without a request.
+    """
+    requests = [(index, it) for index, step in enumerate(steps) for it in _requests(step)]
+    body = {"Stack": stack, "Steps": [request for _, request in requests]}
+    answers = daemon.post("/hivewire/stacks/trial", body=body).items()
+    results: list[Json] = [{} for _ in steps]
+    for (index, _), answer in zip(requests, answers, strict=True):
+        results[index].update(answer.fields())
+    return [JsonObject(result) for result in results]
+
+
+def _requests(step: Step) -> Iterator[Json]:
+    subject = {"Kind": step.change.kind, "Name": step.change.name}
+    if step.removed or step.is_recreated:
+        yield {**subject, "Action": StackAction.REMOVE}
+    if step.body:
+        action = StackAction.CREATE if step.is_recreated else step.change.action
+        yield {**subject, "Action": action, "Spec": step.body, "RegistryAuth": step.login}
+
+
+def obstacles(
+    daemon: Client, step: Step, result: JsonObject, images: ImageResolver
+) -> Iterator[str]:
+    """Yield the reasons why a service that has passed the trial could not start, with remedies."""
+    change = step.change
+    if error := result.text("Unplaced"):
+        yield f"{error}\n  {task_remedy(result.text('Reason'), change.name, is_pending=True)}"
+    if change.action is not StackAction.UNCHANGED:
+        yield from _missing_sources(daemon, result)
+        is_new = change.action is StackAction.CREATE or step.is_recreated
+        if error := images.refusal(step.body, is_new=is_new):
+            yield f"{error}\n  {REMEDIES[Reason.IMAGE]}"
+
+
+def volume_exists(daemon: Client, name: str) -> bool:
+    """Return whether a volume is bound, or is on a node that responds."""
+    if any(it.text("Name") == name for it in daemon.get("/hivewire/volume-bindings").items()):
+        return True
+    for node in daemon.get("/nodes").items():
+        path = f"/hivewire/nodes/{segment(node.text('ID'))}/volumes/{segment(name)}"
+        try:
+            if daemon.with_timeout(NODE_TIMEOUT_S).find(path) is not None:
+                return True
+        except CliError as error:
+            hostname = node.text("Description.Hostname")
+            echo(printable(f"warning: node {hostname} may have volume {name}: {error}"), err=True)
+    return False
+
+
+def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:
+    """Yield an error for each bind source that is missing on a node that would need it."""
+    needed = result.texts("BindSources")
+    bounded = daemon.with_timeout(NODE_TIMEOUT_S)
+    nodes = result.fields("Nodes") if needed else {}
+    lacking: dict[str, list[str]] = {}
+    for node, name in nodes.items():
+        with suppress(CliError):  # a node that does not answer may still have the paths
+            path = f"/hivewire/nodes/{segment(node)}/hivewire/missing-paths"
+            missing = bounded.post(path, body={"Paths": needed}).texts("Paths")
+            for source in set(needed).intersection(missing):
+                lacking.setdefault(source, []).append(str(name))
+    for source, names in sorted(lacking.items()):
+        yield missing_source_error(source, names, len(nodes))
+
+
+def missing_source_error(source: str, lacking: Sequence[str], eligible_count: int) -> str:
+    """Return the error and the remedy for a bind source that some of the eligible nodes lack."""
+    is_on_no_node = len(lacking) == eligible_count
+    scope = "on any eligible node" if is_on_no_node else "on some nodes"
+    error = f"bind source path does not exist {scope} ({', '.join(sorted(lacking))}): {source}"
+    reason = missing_source_reason(source)
+    may_create = is_on_no_node and reason is Reason.BIND_SOURCE
+    return f"{error}\n  {NEW_SOURCE_REMEDY if may_create else REMEDIES[reason]}"

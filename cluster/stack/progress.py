@@ -1,0 +1,244 @@
+"""Waits for a stack's services to converge, and explains failures."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+
+from cluster.client.api import Client
+from cluster.client.errors import EXIT_INTERRUPTED, CliError
+from cluster.client.json_object import JsonObject
+from cluster.compose.dependencies import Condition
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.syntax.text import printable
+from cluster.stack.derived_jobs import parent_of
+from cluster.terminal.output import DrawBars, echo, progress_display
+from cluster.terminal.progress import (
+    MONITOR_S,
+    POLL_PERIOD_S,
+    fetch_tasks,
+    node_states,
+    status_ages,
+)
+from cluster.terminal.service_status import is_one_off, is_scheduled, is_stopping
+from cluster.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
+from cluster.terminal.task_failure import failure_lines
+
+_STARTED_STATES = ("starting", "running", "complete", "failed")
+
+
+class ServiceFailedError(CliError):
+    """Services of a stack failed to start or to complete.
+
+    Attributes:
+        failed: Their names.
+        rolled_back: The names of those whose update the managers rolled back.
+    """
+
+    def __init__(self, message: str, services: Collection[JsonObject]) -> None:
+        super().__init__(message)
+        states = {it.text("Spec.Name"): it.text("UpdateStatus.State") for it in services}
+        self.failed = frozenset(states)
+        self.rolled_back = frozenset(name for name in states if states[name].startswith("rollback"))
+
+
+def wait_until_up(
+    daemon: Client,
+    stack: str,
+    past: frozenset[str],
+    *,
+    quiet: bool,
+    names: Collection[str] | None = None,
+    is_unchanged: bool = False,
+) -> None:
+    """Display progress until all services of a stack have converged and are stable.
+
+    Ctrl-C stops waiting, but the deployment continues.
+
+    Args:
+        daemon: Client for a manager.
+        stack: Stack name.
+        past: `History.past` from before the deployment.
+        quiet: Print no progress.
+        names: The services to wait for. Defaults to all except derived jobs.
+        is_unchanged: The command has changed nothing, so the time before it counts too.
+
+    Raises:
+        ServiceFailedError: If a service fails to start. The message gives the cause, the failed
+            task's last log lines, and a remedy.
+        SystemExit: On Ctrl-C.
+    """
+    try:
+        ages = status_ages(daemon, {"label": [f"{STACK_LABEL}={stack}"]}) if is_unchanged else None
+        with progress_display(quiet=quiet) as draw:
+            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names, ages)
+    except KeyboardInterrupt:
+        text = (
+            f"\nOperation continuing in background.\nUse `hivewire stack ps {stack}` to check "
+            "progress."
+        )
+        echo(text, err=True)
+        raise SystemExit(EXIT_INTERRUPTED) from None
+    for name, watch in sorted(watches.items()):
+        if _is_result_unknown(watch) and not quiet:
+            advice = "use `mode: replicated-job` to wait for it"
+            echo(f"{name} is still running and will not restart: {advice}")
+
+
+class StackMonitor:
+    """Observes services of a stack, and displays their progress."""
+
+    def __init__(
+        self,
+        daemon: Client,
+        stack: str,
+        past: frozenset[str],
+        draw: DrawBars | None,
+        *,
+        quiet: bool,
+    ) -> None:
+        """Create a monitor. Without `draw`, it prints lines. See `wait_until_up` for the rest."""
+        self._daemon = daemon
+        self._stack = stack
+        self._past = past
+        self._draw = draw
+        self._is_quiet = quiet
+        self._watches: dict[str, ServiceWatch] = {}
+        self._runs: dict[str, object] = {}
+        """The run of each awaited job that was observed first."""
+        self._shown: dict[str, list[str]] = {}
+        """The lines that were printed about each service."""
+
+    def poll(self, names: Collection[str] | None) -> None:
+        """Fetch and display the state of the named services, or of all except derived jobs."""
+        filters = {"label": [f"{STACK_LABEL}={self._stack}"]}
+        services = self._daemon.get("/services", {"filters": filters}).items()
+        if names is None:
+            names = {it.text("Spec.Name") for it in services if not parent_of(it.at("Spec"))}
+        elif missing := set(names) - {it.text("Spec.Name") for it in services}:
+            raise CliError(f"service {min(missing)} was removed by another client")
+        services = [it for it in services if it.text("Spec.Name") in names and not is_scheduled(it)]
+        tasks, outdated = fetch_tasks(self._daemon, services, filters)
+        nodes = node_states(self._daemon)
+        now = time.monotonic()
+        for service in services:
+            watch = self._watches.setdefault(service.text("Spec.Name"), ServiceWatch(self._past))
+            watch.observe(service, _own(service, tasks), nodes, now, _own(service, outdated))
+            if parent_of(service.at("Spec")) and any(is_stopping(it, nodes) for it in tasks):
+                watch.excuse_pending()  # its parent may be about to release a volume
+        awaited = {name for name, it in self._watches.items() if _may_be_awaited(it)}
+        for name, watch in self._watches.items():
+            if awaited:
+                watch.excuse_crashes(now)
+            if awaited - {name}:
+                watch.excuse_closed_ports(now)
+        self._show(is_final=False)
+
+    def has_reached(self, name: str, condition: Condition) -> bool:
+        """Return whether a service met a condition at the last `poll`.
+
+        A task with a health check, its image's included, counts as running only once it is healthy.
+
+        Raises:
+            ServiceFailedError: If the service has failed instead.
+            CliError: If another client has started a job again, so that the result is not ours.
+        """
+        if (watch := self._watches.get(name)) is None:
+            raise CliError(f"failed to wait for {name}: it is a scheduled job")
+        run = watch.service.get("JobStatus.JobIteration")
+        if self._runs.setdefault(name, run) != run:
+            raise CliError(f"job {name} was started again by another client: deploy again")
+        has_started = any(task.text("Status.State") in _STARTED_STATES for task in watch.tasks)
+        is_met = watch.status.is_converged or (condition is Condition.STARTED and has_started)
+        failure = self._failure(watch)
+        if failure and (failure.verdict is Verdict.UPDATE_STOPPED or not is_met):
+            self._check([watch])
+        return is_met
+
+    def wait(
+        self, names: Collection[str] | None, ages: StatusAges | None
+    ) -> dict[str, ServiceWatch]:
+        """Poll until the services have converged and are stable. See `wait_until_up`."""
+        while True:
+            self.poll(names)
+            self._check(self._watches.values())
+            unproven = (it for it in self._watches.values() if not it.was_stable(ages, MONITOR_S))
+            periods = [watch.stable_s(time.monotonic()) for watch in unproven]
+            if all(period is not None and period >= MONITOR_S for period in periods):
+                self._show(is_final=True)
+                return self._watches
+            time.sleep(POLL_PERIOD_S)
+
+    def _failure(self, watch: ServiceWatch) -> Failure | None:
+        return watch.failure(time.monotonic(), may_have_dependencies=len(self._watches) > 1)
+
+    def _check(self, watches: Collection[ServiceWatch]) -> None:
+        lines: list[str] = []
+        failed: list[JsonObject] = []
+        for watch in watches:
+            if failure := self._failure(watch):
+                lines += [_headline(watch, failure), *failure_lines(self._daemon, watch, failure)]
+                failed.append(watch.service)
+        if failed:
+            raise ServiceFailedError("\n".join(lines), failed)
+
+    def _show(self, *, is_final: bool) -> None:
+        """Draw the bars, or print each state once, so that a crash loop does not fill a log."""
+        watches = sorted(self._watches.items())
+        if self._draw:
+            self._draw(
+                [(name, it.status.running, it.status.desired, _summary(it)) for name, it in watches]
+            )
+        elif not self._is_quiet:
+            for name, watch in watches:
+                line = f"{name:24} {_summary(watch)}"
+                shown = self._shown.setdefault(name, [])
+                if line not in (shown[-1:] if is_final else shown):
+                    shown.append(line)
+                    echo(line)
+
+
+def _own(service: JsonObject, tasks: list[JsonObject]) -> list[JsonObject]:
+    return [task for task in tasks if task.text("ServiceID") == service.text("ID")]
+
+
+def _may_be_awaited(watch: ServiceWatch) -> bool:
+    """Return whether a service, such as a database, is still starting, so that others may crash."""
+    # A job does not count, because it may itself wait forever for the crashing service.
+    return not (watch.status.is_converged or watch.status.is_job or watch.failed)
+
+
+def _is_result_unknown(watch: ServiceWatch) -> bool:
+    """Return whether a one-off task that will not be restarted is still running."""
+    if watch.status.is_job or not is_one_off(watch.service):
+        return False
+    runs_once = watch.service.text("Spec.TaskTemplate.RestartPolicy.Condition") == "none"
+    return runs_once and "running" in watch.status.slots.values()
+
+
+def _headline(watch: ServiceWatch, failure: Failure) -> str:
+    name = watch.service.text("Spec.Name")
+    status = watch.status
+    error = printable(failure.error)
+    if watch.service.text("UpdateStatus.State") == "rollback_completed":
+        error = "the update was rolled back"
+    if status.is_job:
+        return f"job {name} failed: {error}"
+    return f"{name} failed to start ({status.running} of {status.desired} running): {error}"
+
+
+def _summary(watch: ServiceWatch) -> str:
+    status = watch.status
+    states = set(status.slots.values())
+    if watch.has_closed_ports:
+        activity = "running, but not listening"
+    elif status.is_converged:
+        activity = "complete" if states == {"complete"} else "running"
+    elif others := states - {"running"}:
+        activity = ", ".join(sorted(others))
+    elif status.is_job and states:
+        activity = "running"
+    else:
+        is_updating = watch.service.text("UpdateStatus.State") == "updating"
+        activity = "updating" if is_updating else "waiting for a node"
+    return f"{status.running}/{status.desired}  {activity}"

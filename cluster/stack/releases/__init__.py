@@ -1,0 +1,1 @@
+"""Records each deployment as a release, and returns a stack to an earlier one."""

@@ -1,0 +1,183 @@
+"""Records a deployment as a release, and completes a rollback that the managers have begun."""
+
+from __future__ import annotations
+
+import getpass
+import subprocess
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from cluster.client.api import Client
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
+from cluster.compose.stack import Stack
+from cluster.model.syntax.text import short_image
+from cluster.stack.images.resolver import ImageResolver
+from cluster.stack.plan import Deployment
+from cluster.stack.progress import ServiceFailedError
+from cluster.stack.releases.history import History
+from cluster.stack.releases.release import Result
+from cluster.stack.releases.rollback import perform_reverts, plan_reverts
+from cluster.stack.specs import CONTAINER, image_of
+from cluster.terminal.output import echo
+
+GIT_TIMEOUT_S = 10.0
+_MOVE_TAG = (
+    "Deploy without --no-build, or move the tag to another build, as in "
+    "`hivewire image tag {running} {tag}`"
+)
+_CHOOSE = (
+    "Move the tag to a fixed image, or keep the running one with `--resolve-image changed`. To "
+    "deploy it anyway, set `image: {image}`"
+)
+
+
+class Recorder:
+    """The part of one `stack deploy` that concerns releases."""
+
+    def __init__(
+        self, daemon: Client, stack: Stack, images: ImageResolver, source: Path, start: int
+    ) -> None:
+        """Prepare the record of a deployment whose Compose file is in the directory `source`.
+
+        `start` is the result of `cluster.stack.lock.read_start`.
+        """
+        self._daemon = daemon
+        self._stack = stack
+        self._images = images
+        self._source = source
+        self._start = start
+
+    def check_history(self, history: History) -> None:
+        """Check that the deployment undoes neither a later deployment nor a rollback.
+
+        Call it after planning and before building, when built images and completed services still
+        resolve to the image that they run.
+
+        Raises:
+            CliError: If it would.
+        """
+        history.check_order(self._start)
+        self._reject_rolled_back_images(history)
+
+    def _reject_rolled_back_images(self, history: History) -> None:
+        """Check that no service's unchanged tag resolves to an image that was rolled back."""
+        rejected = {image for it in history.releases if it.is_rolled_back for image in it.images}
+        rejected -= {image for it in history.releases if it.is_good for image in it.images}
+        selected = self._selected(history)
+        for spec in map(JsonObject, self._stack.services):
+            name, tag = spec.text("Name"), image_of(spec)
+            running = image_of(history.state.specs.get(name, spec))
+            image = selected[name]
+            has_same_tag = "@" not in tag and running.startswith(f"{image.partition('@')[0]}@")
+            if has_same_tag and image in rejected - {running}:
+                remedy = _MOVE_TAG if tag in {it.image for it in self._stack.builds} else _CHOOSE
+                raise CliError(
+                    f"failed to deploy {name}: {short_image(image)} was rolled back. "
+                    f"{remedy.format(tag=tag, running=running, image=image)}\nNothing was changed."
+                )
+
+    def _selected(self, history: History) -> dict[str, str]:
+        """Return the image that the deployment selects for each service."""
+        specs = ((str(it["Name"]), it) for it in self._stack.services)
+        return {
+            name: image_of(JsonObject(self._images.pinned(spec, history.state.specs.get(name))[0]))
+            for name, spec in specs
+        }
+
+    @contextmanager
+    def recording(
+        self, before: History, deployment: Deployment, *, detach: bool, quiet: bool
+    ) -> Generator[None]:
+        """Record the result of the block, which performs `deployment` and waits for it.
+
+        Raises:
+            CliError: If the block fails. If the managers rolled back a service, the other services
+                that the deployment updated are rolled back first.
+        """
+        result, is_rolled_back = Result.INTERRUPTED, False
+        try:
+            yield
+            result = Result.DETACHED if detach else Result.SUCCEEDED
+        except CliError as error:
+            result = Result.FAILED
+            if not (isinstance(error, ServiceFailedError) and error.rolled_back):
+                raise
+            error.show()
+            is_rolled_back = True
+            updated = {it.name for it in deployment.applied if it.kind == "service"}
+            raise CliError(_roll_back(before, updated, error.rolled_back, quiet=quiet)) from None
+        finally:
+            try:
+                self._record(before, deployment, result, is_rolled_back=is_rolled_back)
+            except CliError as error:
+                echo(f"warning: failed to record the release: {error.message}", err=True)
+
+    def _record(
+        self, before: History, deployment: Deployment, result: Result, *, is_rolled_back: bool
+    ) -> None:
+        after = History(self._daemon, self._stack.name)
+        images = sorted(set(self._selected(before).values()))
+        last = before.releases[-1] if before.releases else None
+        if deployment.has_changes() or last is None:
+            commit = _commit(self._source)
+            after.add(
+                result, images, _user(), commit, is_rolled_back=is_rolled_back, start=self._start
+            )
+            if last:
+                before.save(last)
+        else:
+            if result is Result.SUCCEEDED and last is before.current and last.images == images:
+                last = replace(last, result=result)  # its services have recovered
+            before.save(last, self._start)
+        after.prune()
+
+
+def _roll_back(before: History, updated: set[str], failed: frozenset[str], *, quiet: bool) -> str:
+    """Roll back the updated services that need no consent, and return a summary for the user."""
+    history = History(before.daemon, before.stack)
+    # A service with another previous spec has been changed by another client too.
+    previous = {name: it.get("PreviousSpec.TaskTemplate") for name, it in history.services.items()}
+    old = {
+        name: spec
+        for name, spec in before.state.specs.items()
+        if name in updated and previous.get(name) == spec.get("TaskTemplate")
+    }
+    reverts = plan_reverts(history, old, has_login=False)
+    safe = [it for it in reverts if not it.risk]
+    perform_reverts(history, safe, detach=False, quiet=quiet)
+    names = {it.name for it in safe} | failed
+    lines = [f"The deployment failed. Rolled back: {', '.join(sorted(names))}"]
+    for revert in (it for it in reverts if it.risk):
+        command = f"service rollback {revert.name}"
+        if before.current and before.current.is_complete:
+            command = f"stack rollback {before.stack} {before.current.number}"
+        lines.append(f"Not rolled back: {revert.name}: {revert.risk}. To do so: hivewire {command}")
+    secrets = history.daemon.get("/secrets").items()
+    retired = {it.text("ID") for it in secrets if "@" in it.text("Spec.Name")}
+    for name in sorted(failed & history.state.specs.keys()):
+        lines += (
+            f"warning: {name} is back on the old value of secret {it.text('SecretName')}, until "
+            "the next deployment or `hivewire secret update`"
+            for it in history.state.specs[name].items(f"{CONTAINER}.Secrets")
+            if it.text("SecretID") in retired
+        )
+    return "\n".join(lines)
+
+
+def _user() -> str:
+    with suppress(KeyError, OSError):  # a container's user may have no name
+        return getpass.getuser()
+    return ""
+
+
+def _commit(directory: Path) -> str:
+    """Return a directory's Git commit, such as `1a2b3c4`, if it has one."""
+    # A command that reads the index or an object would run programs that the project configures.
+    command = ["git", "-C", str(directory), "rev-parse", "--short", "HEAD"]
+    with suppress(OSError, subprocess.SubprocessError):
+        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=GIT_TIMEOUT_S)
+        return output.decode().strip()
+    return ""

@@ -1,0 +1,223 @@
+"""Drafts the steps of a deployment for a stack's services, and completes them after the trial.
+
+A manager adds defaults to a spec, and resolves its names. Every existing service is therefore
+drafted as an update, and only the spec from the trial shows whether anything changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+
+from cluster.client.api import Client, segment
+from cluster.client.json_object import JsonObject
+from cluster.compose.dependencies import awaited_jobs
+from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.plan import StackAction, StackChange, differences
+from cluster.compose.stack import Stack
+from cluster.model.label_names import DEVICES_LABEL
+from cluster.model.stack.release import PEERS_HEADER
+from cluster.stack.completions import Completions
+from cluster.stack.derived_jobs import parent_of
+from cluster.stack.images.resolver import LOGIN_HEADER, ImageResolver, LookupFailure
+from cluster.stack.object_steps import ObjectPlanner
+from cluster.stack.report import Report
+from cluster.stack.service_writes import (
+    has_active_task,
+    has_failed,
+    must_recreate,
+    with_run_count,
+    write_service,
+)
+from cluster.stack.stages import Step
+from cluster.stack.storage.shared_volumes import contested_volumes
+from cluster.terminal.service_status import is_job
+
+_REPLICAS = "Mode.Replicated.Replicas"
+_RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
+_REPEATED = "runs again, because its last run failed"
+_HELD_BACK = (
+    "it has completed, and does not run again although {tag} has changed. To run it, use "
+    "`hivewire service update --image {tag} {service}`. To run it for each new image, add "
+    "`pull_policy: always`"
+)
+_KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image changed`."
+_SKIP_LOOKUPS = (
+    "To deploy without lookups, pass `--resolve-image never`. Unchanged tags then keep their "
+    "images, and each node pulls the new tags itself."
+)
+_KEEPS_LOGIN = (
+    "it keeps its old registry login, because its last update has not completed. To store the new "
+    "one and resume the update, run `hivewire service update --with-registry-auth {}`"
+)
+_RENAMED = (
+    "service {} is no longer in the file, but still writes to the volume {}, and two servers "
+    "corrupt a database. If it was renamed, use --prune. If they can share the volume, set the "
+    "service label hivewire.shared-volumes=true"
+)
+_NOT_INTERRUPTIBLE = (
+    "pre_start must stop the service to write to its volume, which requires one replica that "
+    "restarts. If tasks can share the volume, set the service label hivewire.shared-volumes=true"
+)
+
+
+class ServicePlanner:
+    """Compares a stack's services with the deployed ones, which `existing` has by name."""
+
+    def __init__(
+        self,
+        daemon: Client,
+        stack: Stack,
+        report: Report,
+        objects: ObjectPlanner,
+        existing: Mapping[str, JsonObject],
+        *,
+        completions: Completions,
+    ) -> None:
+        self._completions = completions
+        self._daemon = daemon
+        self._report = report
+        self._objects = objects
+        self._existing = existing
+        self._specs = {str(spec["Name"]): JsonObject(spec) for spec in stack.services}
+        self._awaited = awaited_jobs(stack.dependencies)
+        self.restarted: set[str] = set()
+        """The existing services for which `review` has found that they get new tasks."""
+
+    def draft_removals(self, *, is_pruned: bool) -> list[Step]:
+        """Return the steps that prune services, or else check that those services can stay."""
+        steps: list[Step] = []
+        for name in sorted(self._existing.keys() - self._specs.keys()):
+            service = self._existing[name]
+            if not is_pruned:
+                self._check_renamed(service.at("Spec"))
+            # A derived job may finish, such as that of a `service run`.
+            elif not (parent_of(service.at("Spec")) and has_active_task(self._daemon, service)):
+                change = StackChange(StackAction.REMOVE, "service", name)
+                remove = partial(self._daemon.delete, f"/services/{segment(service.text('ID'))}")
+                steps.append(Step(change, remove, removed=service.fields("Spec")))
+        return steps
+
+    def draft(self, images: ImageResolver) -> list[Step]:
+        """Return a step that creates or updates each service."""
+        steps = [self._draft(name, images) for name in self._specs]
+        self._check_lookups(images)
+        return steps
+
+    def review(self, draft: Step, result: JsonObject) -> Step:
+        """Return a step with its differences from the deployed service, given a trial's result."""
+        name = draft.change.name
+        if result.flag("StopsParent"):
+            self._check_interruptible(name)
+        if name not in self._existing:
+            return draft
+        lines: list[str] = []
+        if draft.is_recreated:
+            self.restarted.add(name)
+        else:
+            stored = self._existing[name].fields("Spec")
+            # In the trial, a secret with new content has an ID that it will never have again.
+            desired = self._objects.with_ids(result.fields("Spec"))
+            contents = self._objects.new_contents(desired)
+            lines = [*differences(stored, desired), *contents]
+            if contents or _replaces_tasks(stored, self._completions.compared(desired)):
+                self.restarted.add(name)
+            elif _replaces_tasks(stored, desired) and (why := self._completions.policy_refusal()):
+                self._report.reject("service", name, why)
+        lines += draft.change.differences
+        if name in self.restarted and name in self._completions.one_off_tasks:
+            lines.append("runs again, although it has completed")
+        elif name not in self.restarted and (warning := self._completions.outage(name)):
+            self._report.warnings.append((name, warning))
+        if lines:
+            return replace(draft, change=replace(draft.change, differences=tuple(lines)))
+        unchanged = StackChange(StackAction.UNCHANGED, "service", name)
+        if result.flag("HasOtherLogin"):
+            return Step(unchanged, partial(self._store_login, name, draft.login))
+        return Step(unchanged)
+
+    def _draft(self, name: str, images: ImageResolver) -> Step:
+        spec, headers = images.pinned(self._specs[name].fields(), self._image_source(name))
+        if name in images.frozen and (tag := images.held_back.get(name)):
+            self._report.warnings.append((name, _HELD_BACK.format(tag=tag, service=name)))
+        existing = self._existing.get(name)
+        is_recreated = existing is not None and must_recreate(existing, spec)
+        if existing is None:
+            change = StackChange(StackAction.CREATE, "service", name)
+        elif is_recreated:
+            change = StackChange(StackAction.UPDATE, "service", name, (_RECREATED,))
+        else:
+            if refusal := self._completions.refusal(name):
+                self._report.reject("service", name, refusal)
+            is_awaited_job = name in self._awaited and is_job(existing)
+            is_repeated = is_awaited_job and has_failed(self._daemon, existing)
+            spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)
+            lines = (_REPEATED,) if is_repeated else ()
+            change = StackChange(StackAction.UPDATE, "service", name, lines)
+        write = partial(self._write, name, spec, {**headers, PEERS_HEADER: " ".join(self._specs)})
+        body = self._objects.with_ids(spec)
+        login = headers.get(LOGIN_HEADER, "")
+        return Step(change, write, body, is_recreated=is_recreated, login=login)
+
+    def _write(self, name: str, spec: Json, headers: Mapping[str, str]) -> None:
+        spec = self._objects.with_ids(spec)  # its secrets and configs exist by now
+        existing = self._existing.get(name)
+        is_awaited = name in self._awaited
+        for text in write_service(self._daemon, spec, headers, existing, is_awaited=is_awaited):
+            self._report.print_warning(name, text)
+
+    def _store_login(self, name: str, login: str) -> None:
+        """Give an unchanged service the user's registry login, which replaces no task."""
+        path = f"/services/{segment(name)}"
+        service = self._daemon.get(path)
+        # Any update resets this status, which would resume a paused update or promote a canary.
+        if service.text("UpdateStatus.State") not in ("", "completed"):
+            self._report.print_warning(name, _KEEPS_LOGIN.format(name))
+            return
+        query = {"version": str(service.number("Version.Index"))}
+        headers = {LOGIN_HEADER: login, PEERS_HEADER: " ".join(self._specs)}
+        response = self._daemon.post(f"{path}/update", query, service.get("Spec"), headers)
+        for text in response.texts("Warnings"):
+            self._report.print_warning(name, text)
+
+    def _image_source(self, name: str) -> JsonObject | None:
+        """Return the deployed spec whose digest a service may keep. A job follows its parent."""
+        spec = self._specs[name]
+        image = spec.fields("Labels").get(IMAGE_LABEL)
+        source = self._existing.get(parent_of(spec))
+        if source is None or source.fields("Spec.Labels").get(IMAGE_LABEL) != image:
+            source = self._existing.get(name)
+        return source.at("Spec") if source else None
+
+    def _check_lookups(self, images: ImageResolver) -> None:
+        """Reject the services whose tags may have moved, and name one remedy for all of them."""
+        failures: list[LookupFailure] = []
+        for name, spec in self._specs.items():
+            if failure := images.lookup_failure(spec.fields(), self._image_source(name)):
+                self._report.reject("service", name, failure.message)
+                failures.append(failure)
+        if failures:
+            can_keep_all = all(it.is_deployed for it in failures)
+            self._report.errors.append(_KEEP_IMAGES if can_keep_all else _SKIP_LOOKUPS)
+
+    def _check_renamed(self, old: JsonObject) -> None:
+        """Reject a new service that would write to a volume while its former self still does."""
+        for name in sorted(self._specs.keys() - self._existing.keys()):
+            if volumes := contested_volumes(self._specs[name], old):
+                reason = _RENAMED.format(old.text("Name"), min(volumes))
+                self._report.reject("service", name, reason)
+
+    def _check_interruptible(self, job: str) -> None:
+        """Reject a job that needs its parent's volume, unless the parent can pause for it."""
+        parent = self._specs.get(parent_of(self._specs[job]), JsonObject(None))
+        is_single = "Replicated" in parent.fields("Mode") and parent.number(_REPLICAS) <= 1
+        if not is_single or parent.text("TaskTemplate.RestartPolicy.Condition") == "none":
+            self._report.reject("service", job, _NOT_INTERRUPTIBLE)
+
+
+def _replaces_tasks(stored: Json, desired: Json) -> bool:
+    """Return whether two service specs differ in their task template or their devices."""
+    old, new = (JsonObject(it).fields("Labels").get(DEVICES_LABEL) for it in (stored, desired))
+    with_new_task = {**stored, "TaskTemplate": desired["TaskTemplate"]}
+    return old != new or bool(differences(stored, with_new_task))

@@ -1,0 +1,320 @@
+"""Decides what becomes of a bind mount whose source is a path of the client (pure).
+
+Such a source is relative, or starts with `~`. It becomes a bind mount on the client's node, a named
+volume, or read-only configs. See `docs/guides/compose.md` for the rules, and decision 0063.
+
+Invariants:
+- A target that is deployed keeps its kind of mount, and its volume or host path.
+- All new targets of one source get the same storage, so that they see the same data.
+- A service gets new storage only if the stack still mounts the data that the service has.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from itertools import permutations
+
+from cluster.client.json_object import JsonObject
+from cluster.compose.build import read_build
+from cluster.compose.fields import Json, non_empty
+from cluster.compose.mounts import client_paths
+from cluster.compose.project import Project
+from cluster.compose.stack import Stack
+from cluster.compose.tree import ComposeError, Problems, YamlNode
+from cluster.model.container import VOLUME_OWNER_LABEL, numeric_owner
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.stack.storage.image_volumes import is_image_volume
+from cluster.stack.storage.shared_volumes import share_directories
+from cluster.stack.storage.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
+
+_FILE_NAME = re.compile(
+    r".*(\.(cfg|cnf|conf|crt|env|ini|js|json|key|pem|php|py|sh|sql|toml|txt|xml|ya?ml)|Caddyfile)"
+)
+_ON_NODE = "node.id=="
+_MISSING = "it does not exist. Create it, or use a named volume"
+_UNUSED = (
+    "the local files are not used. Copy them in with `hivewire cp`. To give up the volume's files "
+    "and ship these instead, scale the service to 0, run `hivewire volume release`, deploy once "
+    "without this mount, and add it again with `:ro`"
+)
+_REMEDY = (
+    "copy it to a node and mount that absolute path, build it into an image, or use a named volume "
+    "to start without it"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Deployed:
+    """The cluster's objects that show how a stack's mounts were deployed, in the API's JSON."""
+
+    services: Mapping[str, JsonObject]
+    """The specs of the stack's services, by name."""
+    ids: Mapping[str, str]
+    """Their IDs, by name."""
+    bindings: Sequence[JsonObject]
+    """All volume bindings. They outlive their services."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Use:
+    """One bind mount of a client's path, in a service spec that is changed in place."""
+
+    spec: Json
+    mount: Json
+    name: str
+    """The source relative to the project or to `~`, which is the same on every client."""
+    definition: YamlNode
+    image_volumes: Sequence[str]
+    """The `VOLUME` paths of the service's image."""
+    is_code: bool
+    """Whether the source is within the context from which the service's image is built."""
+
+    @property
+    def target(self) -> str:
+        return posixpath.normpath(str(self.mount["Target"]))
+
+    def error(self, cause: str) -> ComposeError:
+        return self.definition.error(f"failed to mount {self.name}: {cause}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Storage:
+    """The replacement of a client's path."""
+
+    kind: str
+    """`bind`, `volume` or `configs`."""
+    source: str = ""
+    node: str = ""
+    """For a bind mount, the ID of the node to which the service is tied."""
+    volume_options: object = None
+
+
+def resolve_mounts(
+    stack: Stack,
+    project: Project,
+    deployed: Deployed,
+    shipper: Shipper,
+    inspect: Callable[[str], LocalSource],
+    *,
+    declared: Mapping[str, Sequence[str] | None],
+) -> Stack:
+    """Return a stack in which no mount refers to a path that only the client has.
+
+    Args:
+        stack: The translation of `project`.
+        project: The loaded Compose files.
+        deployed: The stack's current state.
+        shipper: Turns files into configs.
+        inspect: Describes an absolute path of the client.
+        declared: The `VOLUME` paths of each service's image, if they are known.
+
+    Raises:
+        ComposeError: With every mount that is rejected.
+    """
+    stack = replace(stack, services=deepcopy(stack.services))
+    problems, notes = Problems(), list[str]()
+    groups = _uses_by_path(stack, project, declared)
+    new: list[_Use] = []
+    volumes: set[str] = set()
+    for path, uses in groups.items():
+        with problems.collect():
+            local = inspect(path)
+            shared = _earlier_storage(stack, path, uses, deployed)
+            if shared is None:
+                shared = _new_storage(stack.name, path, uses, local)
+                new += filter(_is_writable, uses)
+            for use in uses:
+                storage = _deployed_storage(use, deployed) or shared
+                if storage.kind == "configs" and _deployed_storage(use, deployed) is None:
+                    _check_is_not_data(use)
+                notes += _apply(use, storage, local, shipper)
+                if storage.kind == "volume":
+                    volumes.add(path)
+    problems.check()
+    for use in new:
+        with problems.collect():
+            _check_no_data_is_hidden(use, stack, deployed)
+    problems.check()
+    directories = {str(use.mount["Source"]) for path in volumes for use in groups[path]}
+    for spec in stack.services:
+        share_directories(spec, directories)
+    notes += (
+        f"{groups[outer][0].name} does not contain {groups[inner][0].name}: they are stored apart"
+        for inner, outer in permutations(groups, 2)
+        if is_below(inner, outer) and volumes & {inner, outer}
+    )
+    configs = [*stack.configs, *shipper.configs.values()]
+    return replace(stack, configs=configs, notes=[*stack.notes, *dict.fromkeys(notes)])
+
+
+def _uses_by_path(
+    stack: Stack, project: Project, declared: Mapping[str, Sequence[str] | None]
+) -> dict[str, list[_Use]]:
+    groups = defaultdict[str, list[_Use]](list)
+    for spec in stack.services:
+        paths = client_paths(stack.definitions["service"][str(spec["Name"])], project.directory)
+        volumes = declared[str(spec["Name"])] or ()
+        definition = stack.definitions["service"][str(spec["Name"])]
+        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
+        context = read_build(definition, image, project).context if definition.has("build") else ""
+        for mount in container_of(spec, "Mounts"):
+            if found := paths.get(str(mount["Target"])):
+                path = posixpath.normpath(str(mount["Source"]))
+                is_code = bool(context) and is_below(f"{path}/", context)
+                groups[path].append(_Use(spec, mount, *found, volumes, is_code))
+    return groups
+
+
+def _is_writable(use: _Use) -> bool:
+    return not use.mount.get("ReadOnly")
+
+
+def _volume(stack: str, uses: Sequence[_Use]) -> _Storage:
+    """Return the volume for a source. It belongs to the first writer with a numeric `user`."""
+    name = hashed_name(stack, uses[0].name, f"{stack} {uses[0].name}".encode())
+    writers = (JsonObject(it.spec) for it in uses if _is_writable(it))
+    users = (it.text("TaskTemplate.ContainerSpec.User") for it in writers)
+    owner = next(filter(numeric_owner, users), "")
+    labels = {STACK_LABEL: stack} | ({VOLUME_OWNER_LABEL: owner} if owner else {})
+    return _Storage("volume", name, volume_options={"Labels": labels})
+
+
+def _owner(binding: JsonObject) -> str:
+    return binding.text("Owner").rpartition(".")[0]
+
+
+def _earlier_storage(
+    stack: Stack, path: str, uses: Sequence[_Use], deployed: Deployed
+) -> _Storage | None:
+    """Return the storage that a source already has, even if its services were removed."""
+    volume = _volume(stack.name, uses)
+    for binding in deployed.bindings:
+        if binding.text("Name") == volume.source:
+            return volume
+        if binding.text("Name") == path and _owner(binding) in stack.definitions["service"]:
+            return _Storage("bind", path, binding.text("NodeID"))
+    return next(filter(None, (_deployed_storage(use, deployed) for use in uses)), None)
+
+
+def _deployed_task(use: _Use, deployed: Deployed) -> JsonObject:
+    return deployed.services.get(str(use.spec["Name"]), JsonObject({})).at("TaskTemplate")
+
+
+def _deployed_storage(use: _Use, deployed: Deployed) -> _Storage | None:
+    """Return the storage at a mount's target in the deployed service, or None if it is new."""
+    task, target = _deployed_task(use, deployed), use.target
+    for mount in task.items("ContainerSpec.Mounts"):
+        if posixpath.normpath(mount.text("Target")) != target:
+            continue
+        if mount.text("Type") == "tmpfs" and mount.flag("ReadOnly"):
+            return _Storage("configs")
+        if mount.text("Type") == "bind":
+            nodes = (it for it in task.texts("Placement.Constraints") if it.startswith(_ON_NODE))
+            return _Storage("bind", mount.text("Source"), next(nodes, "").removeprefix(_ON_NODE))
+        if is_image_volume(mount.text("Source")) and not _is_writable(use):
+            return None  # the file replaces that volume with files to ship
+        if mount.text("Source"):  # the data of a tmpfs or an anonymous volume ends with its task
+            return _Storage("volume", mount.text("Source"), "", mount.get("VolumeOptions"))
+    is_shipped = any(it.text("File.Name") == target for it in task.items("ContainerSpec.Configs"))
+    return _Storage("configs") if is_shipped else None
+
+
+def _new_storage(stack: str, path: str, uses: Sequence[_Use], local: LocalSource) -> _Storage:
+    """Choose the storage of a source that was never deployed. It is writable if any use is."""
+    if not any(map(_is_writable, uses)):
+        return _Storage("configs")
+    use = uses[0]
+    if local.node and local.exists and not local.is_empty_directory:
+        return _Storage("bind", path, local.node)
+    if not local.exists and all(map(_FILE_NAME.fullmatch, (path, use.target))):
+        raise use.error("it seems to be a file, and does not exist")
+    if not local.exists or not (local.files or local.obstacle):
+        return _volume(stack, uses)
+    if all(it.is_code for it in uses if _is_writable(it)):
+        return _Storage("configs")
+    if binary := next((name for name, it in local.files.items() if name and not it.is_text), ""):
+        raise use.error(
+            f"it is writable, and {binary} is not a text file. If the service only reads it, add "
+            f"`:ro`. Otherwise, {_REMEDY}"
+        )
+    return _Storage("configs")
+
+
+def _check_is_not_data(use: _Use) -> None:
+    """Reject shipping to a writable `VOLUME`, whose owner an entrypoint typically changes."""
+    for path in use.image_volumes:
+        if _is_writable(use) and is_below(f"{use.target}/", path):
+            raise use.error(
+                f"the image stores data in {path}, and shipped files are read-only. Use a named "
+                "volume or, for a file, a secret with the `uid` of the image's user. If the "
+                "service neither writes to it nor changes its owner, add `:ro`"
+            )
+
+
+def _apply(use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper) -> Iterator[str]:
+    """Change a service spec to use the storage, and yield notes for the user."""
+    subject = f"{use.name} ({use.spec['Name']})"
+    if storage.kind == "configs":
+        if not local.exists or local.obstacle:
+            cause = f"{local.obstacle}. Instead, {_REMEDY}" if local.exists else _MISSING
+            raise use.error(cause)
+        shipper.ship(use.spec, use.mount, use.name, local)
+        if _is_writable(use):
+            yield f"{subject} is shipped read-only: if the service writes to it, use a named volume"
+        return
+    use.mount.update(Type=storage.kind, Source=storage.source)
+    if storage.kind == "volume":
+        use.mount.pop("BindOptions", None)
+        use.mount.update(non_empty(VolumeOptions=storage.volume_options))
+        unused = f", as before: {_UNUSED}" if local.files or local.obstacle else ""
+        yield f"{subject} is the volume {storage.source}{unused}"
+    elif storage.node:
+        _tie_to_node(use.spec, storage.node)
+        yield f"{subject} is {storage.source} on node {storage.node}, where the service stays"
+    else:
+        yield f"{subject} is {storage.source} on the nodes, as before"
+
+
+def _tie_to_node(spec: Json, node: str) -> None:
+    """Constrain a service to a node. The label makes the cluster record the path in a binding."""
+    document = JsonObject(spec)
+    constraints = dict.fromkeys(
+        [*document.texts("TaskTemplate.Placement.Constraints"), _ON_NODE + node]
+    )
+    placement = {**document.fields("TaskTemplate.Placement"), "Constraints": list(constraints)}
+    spec["TaskTemplate"] = {**document.fields("TaskTemplate"), "Placement": placement}
+    spec["Labels"] = {NODE_BOUND_LABEL: "true", **document.fields("Labels")}
+
+
+def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> None:
+    """Reject new writable storage that may take the place of existing data.
+
+    That is data of the service which the stack no longer mounts, because a binding does not record
+    its target; a host path of a service that may have been renamed; or a part of a deployed mount.
+    """
+    service = str(use.spec["Name"])
+    mounted = {it.get("Source") for spec in stack.services for it in container_of(spec, "Mounts")}
+    renamed = deployed.services.keys() - stack.definitions["service"].keys()
+    for binding in deployed.bindings:
+        name, owner = binding.text("Name"), _owner(binding)
+        if is_image_volume(name):
+            continue  # it stays mounted, unless the file replaces it at its own path
+        if name not in mounted and (owner == service or (owner in renamed and "/" in name)):
+            raise use.error(
+                f"{owner} has data in {name} on node {binding.text('Node')}. Mount that instead "
+                f"or, to give it up, stop the service and run `hivewire volume release {name}`"
+            )
+    for mount in _deployed_task(use, deployed).items("ContainerSpec.Mounts"):
+        outer = posixpath.normpath(mount.text("Target"))
+        if use.mount["Type"] == "volume" and mount.text("Source") and is_below(use.target, outer):
+            raise use.error(
+                f"an empty volume would hide the files of {mount.text('Source')} at {use.target}. "
+                "To keep them, leave out this mount. If there are none, or to give them up, run "
+                f"`hivewire service rm {service}`, and deploy again"
+            )

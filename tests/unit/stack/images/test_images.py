@@ -1,0 +1,81 @@
+"""Service images are pinned in the same way as by the Docker CLI."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import pytest
+
+from cluster.client.api import Client
+from cluster.client.errors import ApiError
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.stack.images.resolver import ImageResolver
+
+DIGEST = f"sha256:{'a' * 64}"
+ARM = {"Architecture": "", "OS": "linux"}
+AMD64 = {"Architecture": "amd64", "OS": "linux"}
+
+
+class Registry(Client):
+    """Fake client that resolves every image except `gone`."""
+
+    def get(
+        self,
+        path: str,
+        query: Mapping[str, object] | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> JsonObject:
+        assert not query
+        assert not headers
+        if "gone" in path:
+            raise ApiError(404, "no such image")
+        platforms = [{"architecture": it, "os": "linux"} for it in ("amd64", "arm")]
+        return JsonObject({"Descriptor": {"digest": DIGEST}, "Platforms": platforms})
+
+
+def spec(image: str, platforms: object = None) -> Json:
+    placement = {"Platforms": platforms} if platforms else {}
+    task = {"ContainerSpec": {"Image": image}, "Placement": placement}
+    return {"Labels": {IMAGE_LABEL: image.partition("@")[0]}, "TaskTemplate": task}
+
+
+@pytest.mark.parametrize(
+    ("image", "pinned"),
+    [
+        ("redis", f"redis:latest@{DIGEST}"),
+        ("docker.io/library/redis:7", f"redis:7@{DIGEST}"),
+        (f"redis@{DIGEST}", f"redis@{DIGEST}"),
+    ],
+)
+def test_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
+    found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
+        spec(image)
+    )
+    assert found["TaskTemplate"] == spec(pinned, [AMD64, ARM])["TaskTemplate"]
+
+
+@pytest.mark.parametrize(("image", "resolve"), [("gone", "always"), ("redis", "changed")])
+def test_stored_digest_and_platforms_are_kept_when_not_resolved(image: str, resolve: str) -> None:
+    stored = spec(f"{image}@{DIGEST}", [AMD64])
+    found, _ = ImageResolver(Registry("unix:///none"), resolve, has_login=False).pinned(
+        spec(image), JsonObject(stored)
+    )
+    assert found == stored
+
+
+def test_completed_one_off_task_follows_the_image_that_its_stack_builds() -> None:
+    images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
+    images.frozen = {"seed"}
+    images.built = {"app:latest": DIGEST}
+    stored = spec(f"app:latest@sha256:{'b' * 64}") | {"Name": "seed"}
+    found, _ = images.pinned(spec("app:latest"), JsonObject(stored))
+    assert JsonObject(found).text("TaskTemplate.ContainerSpec.Image") == f"app:latest@{DIGEST}"
+
+
+@pytest.mark.parametrize("image", ["host", "/srv/root", "gone", "No Image"])
+def test_unresolvable_image_has_no_platform_constraint(image: str) -> None:
+    found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
+        spec(image, [AMD64])
+    )
+    assert found == spec(image)

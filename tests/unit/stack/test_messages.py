@@ -1,0 +1,79 @@
+"""The notes and warnings of `stack deploy` appear once, and their remedies work."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from cluster.model.volume import VolumeBinding
+from cluster.node.doctor.service_checks import diagnose_policies
+from cluster.stack.prediction import missing_source_error
+from cluster.state.changes import PutVolumeBinding
+from tests.unit.cli.conftest import Shell
+from tests.unit.stack.stack_files import write
+
+DEPLOY = ("stack", "deploy", "--detach")
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+async def test_second_writer_is_reported_only_if_it_is_not_in_the_file(shell: Shell) -> None:
+    writer = "volumes: ['data:/data']"
+    (node,) = shell.backend.snapshot().nodes
+    await shell.backend.commit([PutVolumeBinding(VolumeBinding("x_data", "x_s1", 1, node, "n1"))])
+    for command in ("one", "two"):
+        write(writer, writer, rest="volumes: {data: {}}", command=command)
+        assert "also writes" not in await shell.run(*DEPLOY, "--dry-run")
+        assert "also writes" not in await shell.run(*DEPLOY)
+    assert "also writes" not in await shell.run("stack", "rollback", "--detach", "--yes", "x")
+    write(writer, rest="volumes: {data: {}}")
+    assert "x_s1 also writes" in await shell.run(*DEPLOY, "--dry-run")
+    assert "x_s1 also writes" in await shell.run(*DEPLOY)
+
+
+async def test_unencrypted_network_is_reported_once_with_a_remedy_that_works(shell: Shell) -> None:
+    services = ["deploy: {labels: [hivewire.allow=s0]}"] * 3
+    option = 'driver_opts: {encrypted: ""}'
+    write(*services)
+    for options in (["--dry-run"], []):
+        lines = (await shell.run(*DEPLOY, *options)).splitlines()
+        (warning,) = (it for it in lines if "not encrypted" in it)
+        assert warning.startswith("x_s0, x_s1, x_s2: network x_default ")
+        assert f"`name: x_default-encrypted` and `{option}`" in warning
+    assert len(list(diagnose_policies("n1", shell.backend.snapshot()))) == 1
+
+    write(*services, rest=f"networks: {{default: {{name: x_default-encrypted, {option}}}}}")
+    assert "not encrypted" not in await shell.run(*DEPLOY)
+    assert not list(diagnose_policies("n1", shell.backend.snapshot()))
+
+
+@pytest.mark.parametrize(
+    ("mount", "is_noted"),
+    [
+        ("['/var/run/docker.sock:/tmp/docker.sock:ro']", True),
+        ("[{type: bind, source: /run/docker.sock, target: /s}]", True),
+        ("['/run/docker.sock:/s'], deploy: {mode: global}", False),
+    ],
+)
+async def test_docker_socket_is_noted_for_a_service_that_expects_one_host(
+    shell: Shell, mount: str, *, is_noted: bool
+) -> None:
+    write(f"volumes: {mount}")
+    output = await shell.run(*DEPLOY, "--dry-run")
+    assert ("note: the Docker socket (s0) lists only" in output) is is_noted
+
+
+@pytest.mark.parametrize(
+    ("nodes", "remedy"),
+    [(["m1", "w1"], "create it on one node"), (["m1", "w1", "w2"], "the node that has the data")],
+)
+def test_missing_source_is_to_be_created_only_if_no_node_may_have_it(
+    nodes: list[str], remedy: str
+) -> None:
+    error = missing_source_error("/srv/a", ["m1", "w1"], len(nodes))
+    assert "m1, w1" in error
+    assert remedy in error

@@ -1,0 +1,67 @@
+"""Counts the requests and connections of `stack deploy`, because each costs a round trip."""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from contextlib import AbstractContextManager
+from http.client import HTTPConnection
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+
+from cluster.client import pool
+from cluster.client.api import Client, Query
+from cluster.client.endpoint import Endpoint
+from cluster.client.json_object import JsonObject
+from cluster.stack import lock
+from tests.unit.cli.conftest import Shell
+
+SERVICES = 10
+IMAGES = 6
+
+
+def spy(owner: type, method: str) -> AbstractContextManager[Mock]:
+    return patch.object(owner, method, autospec=True, side_effect=getattr(owner, method))
+
+
+async def test_deployment_needs_one_request_per_changed_service(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "IDLE_S_MAX", math.inf)
+    monkeypatch.setattr(lock, "RENEWAL_PERIOD_S", 3600)
+    together = threading.Barrier(IMAGES, lookups := Mock(), timeout=60)
+    real_get = Client.get
+
+    def get(client: Client, path: str, query: Query | None = None, **_: object) -> JsonObject:
+        """Stand in for the image routes, and respond only to all images at once."""
+        if not path.startswith(("/distribution/", "/images/")):
+            return real_get(client, path, query)
+        together.wait()
+        return JsonObject({"Descriptor": {"digest": f"sha256:{'a' * 64}"}})
+
+    monkeypatch.setattr(Client, "get", get)
+    services = {f"s{it}": {"image": f"web:{it % IMAGES}"} for it in range(SERVICES)}
+    file = tmp_path / "compose.yaml"
+
+    async def count_round_trips() -> int:
+        file.write_text(json.dumps({"services": services}))
+        lookups.reset_mock()
+        with (
+            spy(Endpoint, "connect") as opened,
+            spy(HTTPConnection, "request") as sent,
+            spy(Client, "get_all") as batches,
+        ):
+            await shell.run("stack", "deploy", "--detach", "-c", str(file), "x")
+        assert opened.call_count <= IMAGES
+        assert lookups.call_count == 2  # the digests, and then the volumes
+        batched = sum(len(it.args[1:]) for it in batches.call_args_list)
+        requests = len(sent.call_args_list)  # `call_count` is not thread-safe
+        return requests - batched + batches.call_count + lookups.call_count
+
+    assert await count_round_trips() == 13 + SERVICES
+    services["s0"]["command"] = "new"
+    assert await count_round_trips() == 16 + 1
+    assert await count_round_trips() == 16
