@@ -416,7 +416,9 @@ def _node_state(
         source_filter = memo.call(name, _source_filter, settings[name], attached[name])
         networks[name] = memo.call(name, _network, segment, remotes, source_filter)
     members = [
-        memo.call(it.id, _members, it.remotes, it.vni) for it in plan.networks if it.is_encrypted
+        memo.call(network.id, _members, network.remotes, network.vni)
+        for network in plan.networks
+        if network.is_encrypted
     ]
     reserved = plan.host_ports | plan.cluster_ports
     served = plan.cluster_ports.union([(it.protocol, it.port) for it in plan.ports])
@@ -613,11 +615,11 @@ class _ServicesByNetworks:
         key = (networks, sandbox.has_ipv6, *chosen.values())
         if key not in self._known:
             services = [
-                replace(it, backends=(chosen[it.vip],))
-                if it.balancing.is_sticky and it.backends
-                else it
+                replace(service, backends=(chosen[service.vip],))
+                if service.balancing.is_sticky and service.backends
+                else service
                 for network in networks
-                for it in self._networks[network].services
+                for service in self._networks[network].services
             ]
             twins: list[VirtualService] = []
             for pair in filter(None, (_dual_stack(sandbox, self._networks[it]) for it in networks)):
@@ -636,10 +638,16 @@ def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilt
         return (address,) if pair is None else (address, pair.to_ipv6(address))
 
     ports = frozenset(
-        BridgePort(sandbox.id, number, it.mac, own(sandbox, it.address), it.source_check)
+        BridgePort(
+            sandbox.id,
+            number,
+            interface.mac,
+            own(sandbox, interface.address),
+            interface.source_check,
+        )
         for sandbox in sandboxes
-        for number, it in zip(sandbox.interface_numbers, sandbox.interfaces, strict=False)
-        if it.network == network.id
+        for number, interface in zip(sandbox.interface_numbers, sandbox.interfaces, strict=False)
+        if interface.network == network.id
     )
     return SourceFilter(ports) if any(it.check is not SourceCheck.OFF for it in ports) else None
 

@@ -78,14 +78,14 @@ def load() -> dict[str, Context]:
             f"{remedy}, or use --host"
         )
     return {
-        it.text("name"): Context(
+        context.text("name"): Context(
             [
                 Manager(each.text("node"), each.text("url"), tuple(each.texts("ssh_options")))
-                for each in it.items("managers")
+                for each in context.items("managers")
             ],
-            it.flag("default"),
+            context.flag("default"),
         )
-        for it in saved.items("contexts")
+        for context in saved.items("contexts")
     }
 
 

@@ -95,8 +95,8 @@ def load(
         found[section] = {k: normalized(it) for k, it in nodes.items() if _is_enabled(it, profiles)}
     for section in _WORKLOADS:
         found[section] = {
-            k: _with_implied_keys(with_volumes_from(it, every_service), found["services"])
-            for k, it in found[section].items()
+            k: _with_implied_keys(with_volumes_from(service, every_service), found["services"])
+            for k, service in found[section].items()
         }
     ignored = tuple(
         key

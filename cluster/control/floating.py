@@ -54,8 +54,10 @@ def floating_info(snapshot: Snapshot) -> tuple[FloatingInfo, ...]:
     """Return the floating addresses with their candidates."""
     addresses = () if snapshot.cluster is None else snapshot.cluster.floating_addresses
     return tuple(
-        FloatingInfo(it, tuple(n for n, reason in exclusions(it, snapshot).items() if not reason))
-        for it in addresses
+        FloatingInfo(
+            address, tuple(n for n, reason in exclusions(address, snapshot).items() if not reason)
+        )
+        for address in addresses
     )
 
 

@@ -105,7 +105,8 @@ def _users(snapshot: Snapshot, digest: str) -> Iterator[NodeId]:
         (task.status.state, task.node)
         for service in snapshot.services.values()
         if any(
-            it and it.task.image.endswith(digest) for it in (service.spec, service.previous_spec)
+            spec and spec.task.image.endswith(digest)
+            for spec in (service.spec, service.previous_spec)
         )
         for task in snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
         if task.node and digest_of(task.spec.image) == digest

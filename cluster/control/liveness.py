@@ -274,14 +274,18 @@ class LivenessMonitor:
         window_s = OUTAGE_WINDOW_S + self._period_s
         together = {
             node
-            for node, it in down.items()
-            if not it.is_earlier_failure and self._missed_at(it, term_s) >= latest - window_s
+            for node, timers in down.items()
+            if not timers.is_earlier_failure
+            and self._missed_at(timers, term_s) >= latest - window_s
         }
         overdue = sum(
-            (node in inputs.dead or term_s >= it.heartbeat_at + OVERDUE_PERIODS * it.period_s)
-            and self._missed_at(it, term_s) <= latest + window_s
-            for node, it in self._timers.items()
-            if node not in down and it.restarting_since is None
+            (
+                node in inputs.dead
+                or term_s >= timers.heartbeat_at + OVERDUE_PERIODS * timers.period_s
+            )
+            and self._missed_at(timers, term_s) <= latest + window_s
+            for node, timers in self._timers.items()
+            if node not in down and timers.restarting_since is None
         )
         half = (len(self._timers) - len(down) + len(together)) / 2
         if len(together) > half:

@@ -56,11 +56,11 @@ class RebootShares:
 def _share(snapshot: Snapshot, replicas: int, constraints: tuple[str, ...]) -> float:
     """Return the replicas per eligible node, or `math.inf` if no node is expected to return."""
     eligible = [
-        it
-        for it in snapshot.nodes.values()
-        if it.spec.availability is Availability.ACTIVE
-        and (it.state is NodeState.READY or _is_expected_back(snapshot, it))
-        and meets(it, constraints)
+        node
+        for node in snapshot.nodes.values()
+        if node.spec.availability is Availability.ACTIVE
+        and (node.state is NodeState.READY or _is_expected_back(snapshot, node))
+        and meets(node, constraints)
     ]
     if not any(_is_expected_back(snapshot, it) for it in eligible):
         return math.inf

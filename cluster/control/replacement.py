@@ -87,9 +87,11 @@ class Replacements:
         for slot in slots_of(it for it in tasks if slot_key(it) in affected).values():
             self._decide(slot)
         shown = (
-            replace(it, desired_state=self._desired[it.id]) if it.id in self._desired else it
-            for it in tasks
-            if it.id not in self._hidden
+            replace(task, desired_state=self._desired[task.id])
+            if task.id in self._desired
+            else task
+            for task in tasks
+            if task.id not in self._hidden
         )
         # A canceled replacement is newer than the kept task, but must not represent the slot.
         self.tasks = [it for it in shown if not it.replaces or it.desired_state < TaskState.REMOVE]
@@ -101,10 +103,10 @@ class Replacements:
         replacement for a task on a DOWN node, its `Task.replaces` field is set to that task's ID.
         """
         return self._changes + [
-            PutTask(replace(it.task, replaces=self._suspended[slot_key(it.task)]))
-            if isinstance(it, PutTask) and slot_key(it.task) in self._suspended
-            else it
-            for it in changes
+            PutTask(replace(change.task, replaces=self._suspended[slot_key(change.task)]))
+            if isinstance(change, PutTask) and slot_key(change.task) in self._suspended
+            else change
+            for change in changes
         ]
 
     def _decide(self, slot: Slot) -> None:
@@ -112,9 +114,9 @@ class Replacements:
         if original is None:
             return
         attempts = [
-            it
-            for it in slot.tasks
-            if it.replaces == original.id and it.desired_state < TaskState.REMOVE
+            task
+            for task in slot.tasks
+            if task.replaces == original.id and task.desired_state < TaskState.REMOVE
         ]
         node = down_node(self._snapshot, original)
         if any(should_run(it) and self._has_taken_over(it) for it in attempts):
@@ -139,9 +141,9 @@ class Replacements:
         """Hide the canceled tasks of a paused update, so the replacement keeps the old spec."""
         if is_paused(self._service):
             self._hidden.update(
-                it.id
-                for it in slot.tasks
-                if not should_run(it) and it.spec_version > original.spec_version
+                task.id
+                for task in slot.tasks
+                if not should_run(task) and task.spec_version > original.spec_version
             )
 
     def _stop(self, task: Task, desired: TaskState) -> None:
@@ -186,13 +188,13 @@ class Replacements:
     @cached_property
     def _has_serving_replica(self) -> bool:
         return any(
-            should_run(it) and is_serving(it) and not down_node(self._snapshot, it)
-            for it in self.tasks
+            should_run(task) and is_serving(task) and not down_node(self._snapshot, task)
+            for task in self.tasks
         )
 
 
 def _has_writable_mounts(task: Task) -> bool:
     return any(
-        not it.is_read_only and it.kind is not MountKind.TMPFS and not is_engine_socket(it)
-        for it in task.spec.mounts
+        not mount.is_read_only and mount.kind is not MountKind.TMPFS and not is_engine_socket(mount)
+        for mount in task.spec.mounts
     )

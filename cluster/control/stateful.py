@@ -214,18 +214,18 @@ class StatefulPlacement:
         settings = service_settings(self._snapshot, task)
         replicas = self._replicas.get(task.service_name, 0)
         return {
-            it.node
+            binding.node
             for volume in (
                 written_volumes(task, settings) if is_at_most_one(task.spec, settings) else ()
             )
-            for it in (self._snapshot.volumes.get(volume, {}) | self._added[volume]).values()
+            for binding in (self._snapshot.volumes.get(volume, {}) | self._added[volume]).values()
             if (
-                it.service == task.service_name
+                binding.service == task.service_name
                 # One of the service's other slots is about to take over from a removed service.
-                or (it.service not in self._replicas and it.slot <= replicas)
+                or (binding.service not in self._replicas and binding.slot <= replicas)
             )
-            and it.slot not in (0, task.slot)
-            and not it.is_released
+            and binding.slot not in (0, task.slot)
+            and not binding.is_released
         }
 
     def _binding_restriction(self, task: Task) -> Restriction | None:
@@ -268,9 +268,9 @@ class StatefulPlacement:
         stale = self._snapshot.stale_copies
         moved_to = {node for it in mounted_volumes(task) for node in stale.get(it, {}).values()}
         near = {
-            it.node
+            binding.node
             for volume in service_settings(self._snapshot, task).near_volumes
-            for it in (*bindings_of(self._snapshot, volume), *self._added[volume].values())
+            for binding in (*bindings_of(self._snapshot, volume), *self._added[volume].values())
         }
         nodes = unshared & (moved_to or near or self._reader_nodes(task)) or unshared
         return Restriction(nodes, "") if nodes and nodes != allowed else None
@@ -324,23 +324,26 @@ class StatefulPlacement:
         if service is None or not follows_volumes(service):
             # A service that is redeployed under another name takes over slot by slot.
             return [
-                it
-                for it in (() if mount.is_read_only else bindings)
+                binding
+                for binding in (() if mount.is_read_only else bindings)
                 # A templated name, such as `data-{{.Task.Slot}}`, identifies the slot by itself.
-                if (it.slot == task.slot or (it.service == RESTORED and volume != mount.source))
-                and it.service not in self._replicas
-                and not it.is_released
-                and not self._belongs_to_sibling(it, task, bindings)
+                if (
+                    binding.slot == task.slot
+                    or (binding.service == RESTORED and volume != mount.source)
+                )
+                and binding.service not in self._replicas
+                and not binding.is_released
+                and not self._belongs_to_sibling(binding, task, bindings)
             ]
         is_shared = mount.is_read_only or service.spec.settings.shares_volumes
         if not is_shared and not service.spec.mode.is_job:
             bindings = [it for it in bindings if not self._belongs_to_sibling(it, task, bindings)]
         return self._current(bindings) or [
-            it
-            for it in bindings
-            if not it.is_released
+            binding
+            for binding in bindings
+            if not binding.is_released
             # Two replicas of one service must not be sent to write to the same files.
-            and (is_shared or not it.slot or it.service != task.service_name)
+            and (is_shared or not binding.slot or binding.service != task.service_name)
         ]
 
     def _belongs_to_sibling(

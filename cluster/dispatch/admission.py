@@ -103,7 +103,7 @@ def storable_description(sent: Registration, seen_address: str, level: int) -> N
     """Return the description to store at a protocol level, for a connection from `seen_address`."""
     is_verified = sent.gossip_port != GOSSIP_PORT and sent.address in ("", seen_address)
     has_moved = seen_address != sent.address and all(
-        is_behind_nat(it, sent.description) for it in (sent.address, seen_address)
+        is_behind_nat(address, sent.description) for address in (sent.address, seen_address)
     )
     description = replace(
         sent.description,

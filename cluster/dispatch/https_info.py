@@ -64,7 +64,9 @@ def challenges(snapshot: Snapshot) -> Iterator[Challenge]:
     for _, certificate in sorted(snapshot.certificates.items()):
         if certificate.order is not None:
             yield from (
-                it for it in certificate.order.challenges if it.type is not ChallengeType.DNS
+                challenge
+                for challenge in certificate.order.challenges
+                if challenge.type is not ChallengeType.DNS
             )
 
 

@@ -241,9 +241,12 @@ def read_description_untrusted(content: bytes) -> ImageDescription:
         author=found.author or "",
         history=tuple(
             HistoryEntry(
-                it.created or "", it.created_by or "", it.comment or "", bool(it.empty_layer)
+                step.created or "",
+                step.created_by or "",
+                step.comment or "",
+                bool(step.empty_layer),
             )
-            for it in found.history or ()
+            for step in found.history or ()
         ),
     )
 

@@ -201,7 +201,7 @@ def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
     for port in new.ports:
         same = [it for it in old.ports if it.protocol == port.protocol]
         before = [it for it in same if it.published_port == port.published_port] or [
-            it for it in same if it.target_port == port.target_port
+            other for other in same if other.target_port == port.target_port
         ]
         if before and not any(it.access.covers(port.access) for it in before):
             found.append(f"port {port.published_port or port.target_port}/{port.protocol}")

@@ -172,7 +172,9 @@ class FaultTimer:
         self._since = {fault: self._since.get(fault, now) for fault in faults}
         recent = {it: at for it, at in self._reported_at.items() if now - at < RECURRENCE_S}
         found = [
-            it for it, since in self._since.items() if now - since >= LASTING_S or it in recent
+            fault
+            for fault, since in self._since.items()
+            if now - since >= LASTING_S or fault in recent
         ]
         self._reported_at = recent | dict.fromkeys(found, now)
         return found
@@ -195,5 +197,7 @@ class FaultBoard:
     def reportable(self, level: int) -> tuple[Fault, ...]:
         """Return the current faults that a cluster with the given protocol level can store."""
         return tuple(
-            it for it in self.current() if not it.kind.since or it.kind.since.level <= level
+            fault
+            for fault in self.current()
+            if not fault.kind.since or fault.kind.since.level <= level
         )

@@ -318,10 +318,11 @@ def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:
     """
     is_rootless = description.is_rootless
     found = {
-        ("" if bound.is_unspecified else f" at {bound}") + (it.program and f" ({it.program})")
-        for it in description.listening
-        if (it.protocol, it.port) == (port.protocol, port.published_port)
-        and port.access.conflicts(bound := ip_address(it.address), is_rootless=is_rootless)
+        ("" if bound.is_unspecified else f" at {bound}")
+        + (listener.program and f" ({listener.program})")
+        for listener in description.listening
+        if (listener.protocol, listener.port) == (port.protocol, port.published_port)
+        and port.access.conflicts(bound := ip_address(listener.address), is_rootless=is_rootless)
     }
     return sorted(found)
 

@@ -184,7 +184,8 @@ def rlimits(config: Json) -> tuple[tuple[int, int, int], ...]:
 
 def _rlimit(limit: Json) -> tuple[int, int, int]:
     soft, hard = (
-        resource.RLIM_INFINITY if it == _NO_LIMIT else it for it in (limit["soft"], limit["hard"])
+        resource.RLIM_INFINITY if value == _NO_LIMIT else value
+        for value in (limit["soft"], limit["hard"])
     )
     return getattr(resource, limit["type"]), soft, hard
 
@@ -218,8 +219,12 @@ def _process(run_spec: RunSpec, image: ImageConfig, user: User, *, has_init: boo
         "noNewPrivileges": options.has_no_new_privileges,
         "oomScoreAdj": options.oom_score_adjustment,
         "rlimits": [
-            {"type": f"RLIMIT_{it.name.upper()}", "soft": _limit(it.soft), "hard": _limit(it.hard)}
-            for it in ulimits.allowed(options.ulimits)
+            {
+                "type": f"RLIMIT_{ulimit.name.upper()}",
+                "soft": _limit(ulimit.soft),
+                "hard": _limit(ulimit.hard),
+            }
+            for ulimit in ulimits.allowed(options.ulimits)
         ],
     }
 

@@ -116,7 +116,8 @@ def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:
         host_ports=task.host_ports,
         is_removed_at_end=task.is_removed_at_end,
         attachments=tuple(
-            replace(it, aliases=task.spec.networks[0].aliases) for it in old.attachments
+            replace(attachment, aliases=task.spec.networks[0].aliases)
+            for attachment in old.attachments
         ),
     )
 

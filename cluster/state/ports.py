@@ -253,7 +253,9 @@ def task_port_error(snapshot: Snapshot, service_id: ServiceId, ports: Iterable[P
     """
     ingress = (port for port in ports if port.mode is PublishMode.INGRESS)
     requested = {
-        (it.protocol, it.published_port) for it in ingress if it.published_port in TASK_PORTS
+        (port.protocol, port.published_port)
+        for port in ingress
+        if port.published_port in TASK_PORTS
     }
     for task in snapshot.tasks.values() if requested else ():
         if task.service == service_id or is_standalone(task) or is_ended(task.status.state):

@@ -102,7 +102,7 @@ def versions_of(files: Files, kind: FileKind, name: str) -> list[SecretOrConfig]
 def kept_by_releases(files: Files) -> set[str]:
     """Return the image digests and config IDs that the releases of all stacks need."""
     return {
-        it for file in files.values() for it in file.labels.get(RELEASE_KEEPS_LABEL, "").split()
+        kept for file in files.values() for kept in file.labels.get(RELEASE_KEEPS_LABEL, "").split()
     }
 
 

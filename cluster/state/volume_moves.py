@@ -184,10 +184,10 @@ def _rebind(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
     table = dict(snapshot.volumes)
     for volume in filter(table.__contains__, move.volumes):
         bindings = [
-            replace(it, node=move.target, node_name=move.target_name)
-            if it.node == move.source and not it.is_released
-            else it
-            for it in table[volume].values()
+            replace(binding, node=move.target, node_name=move.target_name)
+            if binding.node == move.source and not binding.is_released
+            else binding
+            for binding in table[volume].values()
         ]
         table[volume] = {it.owner: it for it in bindings}
     return replace(snapshot, volumes=table)

@@ -290,16 +290,16 @@ class Catalog:
     def retained(self) -> list[Fault]:
         """Return a fault for each retained volume. Any thread may call this."""
         return [
-            Fault(FaultKind.ANONYMOUS_VOLUME, f"{it.labels[SERVICE_LABEL]}:{it.name}")
-            for it in tuple(self._volumes.values())
-            if SERVICE_LABEL in it.labels and is_random_name(it.name)
+            Fault(FaultKind.ANONYMOUS_VOLUME, f"{volume.labels[SERVICE_LABEL]}:{volume.name}")
+            for volume in tuple(self._volumes.values())
+            if SERVICE_LABEL in volume.labels and is_random_name(volume.name)
         ]
 
     def _disown(self, name: str) -> None:
         for task in self.users(name):
             uses = self._uses[task]
             self._uses[task] = [
-                replace(it, is_own=False) if it.volume == name else it for it in uses
+                replace(use, is_own=False) if use.volume == name else use for use in uses
             ]
 
     def remove(self, name: str, ended: Collection[str] = ()) -> None:
@@ -392,7 +392,10 @@ class Catalog:
         """
         parents = filter(Path.exists, (self._deleted, self._staging))
         return [
-            it for parent in parents for it in parent.iterdir() if it.name not in self._open_moves
+            path
+            for parent in parents
+            for path in parent.iterdir()
+            if path.name not in self._open_moves
         ]
 
     def open_staging(self, move: str, size_bytes: int) -> None:

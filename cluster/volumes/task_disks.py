@@ -250,7 +250,8 @@ class TaskDisks:
         faults = [it for user, of_user in used for it in self._faults(user, of_user, kinds)]
         for mount_point, service in self._down_until:
             faults += [
-                storage_fault(FaultKind.STORAGE_HUNG, mount_point, it) for it in ("", service)
+                storage_fault(FaultKind.STORAGE_HUNG, mount_point, subject)
+                for subject in ("", service)
             ]
         board.set(_BOARD_SOURCE, faults)
         return len(distinct)

@@ -94,8 +94,8 @@ def render(
         _FRONTEND + (_SET_HSTS if any(site.hsts for site in sites) else ""),
         _SUCCESSORS,
         *(
-            "\n  ".join(_backend(it, rules[it.service], rotation)) + "\n"
-            for it in upstreams_of(sites)
+            "\n  ".join(_backend(upstream, rules[upstream.service], rotation)) + "\n"
+            for upstream in upstreams_of(sites)
         ),
     ]
     entries = dict(entry for site in sites for entry in _map_entries(site))

@@ -41,10 +41,10 @@ def install_missing(nft: Nft, operations: Sequence[SetEgress]) -> set[str]:
     for start in range(0, len(missing), _TABLES_PER_TRANSACTION):
         with contextlib.suppress(NftError, OSError, ValueError):
             tables = {
-                it.sandbox: egress_rules.replace(
-                    it.sandbox, state, it.others, is_running=not it.is_new
+                operation.sandbox: egress_rules.replace(
+                    operation.sandbox, state, operation.others, is_running=not operation.is_new
                 )
-                for it, state in missing[start : start + _TABLES_PER_TRANSACTION]
+                for operation, state in missing[start : start + _TABLES_PER_TRANSACTION]
             }
             nft.run("".join(tables.values()))
             done.update(tables)

@@ -225,9 +225,9 @@ class Executor:
     def needless(self, operations: Iterable[diff.Operation]) -> list[diff.Operation]:
         """Return the flushes that would find nothing in a sandbox. Its rules must be current."""
         todo = [
-            (names.sandbox_path(self._directory, it.sandbox), it)
-            for it in operations
-            if isinstance(it, _Flush) and it.sandbox is not None
+            (names.sandbox_path(self._directory, operation.sandbox), operation)
+            for operation in operations
+            if isinstance(operation, _Flush) and operation.sandbox is not None
         ]
         paths = {path for path, _ in todo}.difference(self.nft.writable)
         with channels_in(paths, NETLINK_NETFILTER) as opened:
@@ -440,10 +440,10 @@ def clear_generations(nft: Nft) -> None:
     with Channel(NETLINK_NETFILTER) as channel:
         chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
     commands = [
-        f"delete chain {_FAMILIES[it.family]} {it.table} {it.name}\n"
-        for it in chains
-        if it.family in _FAMILIES and _CHAIN.fullmatch(it.name)
-        if _TABLE.fullmatch(it.table) or names.egress_owner(it.table)
+        f"delete chain {_FAMILIES[chain.family]} {chain.table} {chain.name}\n"
+        for chain in chains
+        if chain.family in _FAMILIES and _CHAIN.fullmatch(chain.name)
+        if _TABLE.fullmatch(chain.table) or names.egress_owner(chain.table)
     ]
     if commands:
         nft.run("".join(commands[:CHAINS_MAX]))

@@ -37,7 +37,9 @@ def set_policies(directory: Path, nft: Nft, todo: Sequence[SetPolicy]) -> dict[s
     errors = run_in_each(by_path, lambda path: _set_policy(nft, by_path[path]), _THREADS_MAX)
     sandboxes.disconnect(directory, {by_path[it].sandbox: {} for it in errors if by_path[it].after})
     revoked = {
-        path: it.revoked for path, it in by_path.items() if it.revoked and path not in errors
+        path: rules.revoked
+        for path, rules in by_path.items()
+        if rules.revoked and path not in errors
     }
     errors |= run_in_each(revoked, lambda path: resets.reset_inbound(revoked[path]), _THREADS_MAX)
     return {by_path[path].sandbox: error for path, error in errors.items()}

@@ -253,11 +253,11 @@ def disconnect(directory: Path, kept: Mapping[str, Mapping[int, Port | Uplink]])
         return
     far = {name for sandbox in kept for name in port_names(sandbox)}
     places = {
-        port_name(sandbox, number): network_path(directory, it.network)
-        if isinstance(it, Port)
+        port_name(sandbox, number): network_path(directory, interface.network)
+        if isinstance(interface, Port)
         else None
         for sandbox, interfaces in kept.items()
-        for number, it in interfaces.items()
+        for number, interface in interfaces.items()
     }
     for other in (None, *filter(is_namespace, directory.glob("n-*"))):
         own = {name for name, place in places.items() if place == other}

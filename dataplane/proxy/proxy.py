@@ -155,7 +155,7 @@ class Proxy:
         kept = {port for port, it in self._tables.items() if keeps_hostnames and it.plain is None}
         tables = self._tables
         kept_open = kept | {
-            it.port for it in ports if it.port in tables and tables[it.port].applied is it
+            port.port for port in ports if port.port in tables and tables[port.port].applied is port
         }
         self._close(
             port
@@ -179,7 +179,7 @@ class Proxy:
         self._datagrams.apply(desired[port] for port in self._datagrams.listeners)
         routes = [(port.port, route) for port in ports for route in port.routes]
         restrictions = {
-            (port, it.name, it.access) for port, it in routes if it.access.is_restricted
+            (port, route.name, route.access) for port, route in routes if route.access.is_restricted
         }
         if restrictions - self._restrictions:
             self._replace_closed_tables()
@@ -209,7 +209,9 @@ class Proxy:
     def take_stats(self) -> tuple[RouteStats, ...]:
         """Return the nonzero counters of the TCP routes, and reset them."""
         found = tuple(
-            it for it in self.stats() if it.connections or it.requests or it.failures or it.traffic
+            stats
+            for stats in self.stats()
+            if stats.connections or stats.requests or stats.failures or stats.traffic
         )
         for table in self._tables.values():
             table.reset_stats()

@@ -416,9 +416,9 @@ class RecordReader:
             frozenset(owner for owner, key in read if key == APPLIED_KEY),
             frozenset(owner for owner, key in read if key == KNOWN_KEY),
             tuple(
-                (it.meaning, owner)
-                for (owner, _), it in read.items()
-                if isinstance(it.meaning, RejectReason)
+                (entry.meaning, owner)
+                for (owner, _), entry in read.items()
+                if isinstance(entry.meaning, RejectReason)
             ),
         )
 

@@ -162,7 +162,7 @@ class GossipWatcher:
         """
         self._note_restarts(info.restarting_nodes)
         self._expects_peers = any(
-            it.id != self._node and it.state is NodeState.READY for it in info.nodes
+            node.id != self._node and node.state is NodeState.READY for node in info.nodes
         )
         verifier = Verifier(info.cluster, info.allocation_keys)
         if verifier != self._reader.verifier:
@@ -263,7 +263,9 @@ class GossipWatcher:
         unread = reader.unread(self.gossip_view, scopes)
         has_backlog = len(unread) > VERIFIED_PER_REFRESH_MAX
         synced = [
-            it for it in self._joining if self._ends_wait(it, current, has_backlog=has_backlog)
+            joining
+            for joining in self._joining
+            if self._ends_wait(joining, current, has_backlog=has_backlog)
         ]
         for start in range(0, min(len(unread), VERIFIED_PER_REFRESH_MAX), VERIFY_BATCH_SIZE):
             for pending in unread[start : start + VERIFY_BATCH_SIZE]:

@@ -135,10 +135,11 @@ def with_retained_policies(assignment: Assignment, previous: Assignment | None) 
     if previous is None or not removed:
         return assignment
     stopping = (
-        previous.services[it] for it in removed & {t.service for t in assignment.tasks.values()}
+        previous.services[service]
+        for service in removed & {t.service for t in assignment.tasks.values()}
     )
     retained = {
-        it.id: replace(it, endpoint=ServiceEndpoint(), allows_local_restart=False)
-        for it in stopping
+        service.id: replace(service, endpoint=ServiceEndpoint(), allows_local_restart=False)
+        for service in stopping
     }
     return replace(assignment, services=assignment.services | retained)

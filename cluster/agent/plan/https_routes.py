@@ -125,7 +125,8 @@ def _node_routes(
     shown = TproxyConfig(nodes, pool, tunnel, trusted)
     settled = tuple(it for it in info.nodes if it.id not in unsettled)
     if any(
-        it.terminates_tls and it.state is NodeState.READY and not it.is_rootless for it in settled
+        node.terminates_tls and node.state is NodeState.READY and not node.is_rootless
+        for node in settled
     ):
         info = replace(info, nodes=settled)
         own = replace(own, terminates_tls=False) if own.id in unsettled else own
@@ -391,7 +392,8 @@ def plan_sites(
     withheld = {path.service for path in paths if path.is_withheld}
     served = {service: it for service, it in replicas.items() if service not in withheld}
     upstreams = {
-        it.service: memo.call(it.service, _upstream, it, served.get(it.service)) for it in paths
+        route.service: memo.call(route.service, _upstream, route, served.get(route.service))
+        for route in paths
     }
     sites: dict[str, Site] = {}
     for each, routing in reversed(routed):

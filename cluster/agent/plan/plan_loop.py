@@ -354,9 +354,9 @@ class PlanLoop:
         is_rootless = not self._driver.has_reachable_ports
         for port in task.host_ports or ():
             if any(
-                (it.protocol, it.port) == (port.protocol, port.published_port)
-                and port.access.conflicts(it.bound, is_rootless=is_rootless)
-                for it in self._host_ports.ports
+                (occupied.protocol, occupied.port) == (port.protocol, port.published_port)
+                and port.access.conflicts(occupied.bound, is_rootless=is_rootless)
+                for occupied in self._host_ports.ports
             ):
                 return f"port {port.published_port}/{port.protocol} is already in use"
         return ""

@@ -214,8 +214,8 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
     networks = tuple(_networks(memo, view, nodes, sandboxes, scopes))
     if view.checked_hosts:
         sandboxes = tuple(
-            with_own_names(it, view.checked_hosts.get(TaskId(it.id)), records, networks)
-            for it in sandboxes
+            with_own_names(sandbox, view.checked_hosts.get(TaskId(sandbox.id)), records, networks)
+            for sandbox in sandboxes
         )
     ports = _ports(memo, own, nodes, ingress)
     shared, yielded = _shared_with_host(ports, view.taken, is_rootless=not view.has_reachable_ports)
@@ -288,10 +288,10 @@ def _paths(
     if own.is_behind_nat and nodes.encryption is not None:
         owners = [*owners, (True, [it.id for it in nodes.infos.values() if it.tunnel_key])]
     proxies = [
-        it.id
-        for it in nodes.infos.values()
-        if has_hostnames and it.terminates_tls
-        if not own.terminates_tls or (it.has_haproxy and not own.has_haproxy)
+        node.id
+        for node in nodes.infos.values()
+        if has_hostnames and node.terminates_tls
+        if not own.terminates_tls or (node.has_haproxy and not own.has_haproxy)
     ]
     return frozenset(
         PeerPath(peer, nodes.infos[peer].index, is_encrypted)
@@ -438,11 +438,11 @@ def _scope(
         found += [it for it in stranded if it.owner in active]
         served = {it.record.service for it in found if it.is_backend and it.owner in active}
         found += [
-            it
-            for it in stranded
-            if it.owner in nodes.avoided
-            and it.record.phase.is_serving
-            and it.record.service not in served
+            endpoint
+            for endpoint in stranded
+            if endpoint.owner in nodes.avoided
+            and endpoint.record.phase.is_serving
+            and endpoint.record.service not in served
         ]
     return plan_scope(
         memo, nodes.preferred, name, found, stranded, avoided=nodes.avoided, directory=directory

@@ -63,9 +63,9 @@ def reachable_services(
     local |= {it.service_name for it in serving if it and it.host_ports and not is_container(it)}
     anywhere = local | {it.record.service_name for it in backends}
     blocked = {
-        it.record.service_name
-        for it in (backends if occupied else ())
-        if any((port.protocol.value, port.published) in occupied for port in it.record.ports)
+        backend.record.service_name
+        for backend in (backends if occupied else ())
+        if any((port.protocol.value, port.published) in occupied for port in backend.record.ports)
     }
     return Reachable(frozenset(anywhere - blocked), frozenset(local - blocked))
 

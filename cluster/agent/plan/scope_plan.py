@@ -89,7 +89,8 @@ def plan_scope(
         return found, left, failing, directory and subset(directory, key)
 
     alone: dict[GroupKey, _Members] = {
-        (it,): members((it,), live[it], lost[it]) for it in {*live, *lost, *directory}
+        (service,): members((service,), live[service], lost[service])
+        for service in {*live, *lost, *directory}
     }
     groups = {**memo.each("alone", _group, alone, preferred, network)}
     joined: dict[GroupKey, _Members] = {}

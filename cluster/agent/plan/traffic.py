@@ -72,17 +72,21 @@ def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list
         return endpoints
     # During an update, the replicas of one service can publish different ports.
     served = {
-        (it.record.service, it.record.ports)
-        for it in endpoints
-        if it.record.phase is Phase.SERVING and it.owner not in avoided
+        (endpoint.record.service, endpoint.record.ports)
+        for endpoint in endpoints
+        if endpoint.record.phase is Phase.SERVING and endpoint.owner not in avoided
     }
     return [
-        replace(it, is_avoided=it.owner in avoided, is_passed_over=it.owner not in avoided)
-        if it.is_backend
-        and (it.owner in avoided or it.record.phase is Phase.NOT_LISTENING)
-        and (it.record.service, it.record.ports) in served
-        else it
-        for it in endpoints
+        replace(
+            endpoint,
+            is_avoided=endpoint.owner in avoided,
+            is_passed_over=endpoint.owner not in avoided,
+        )
+        if endpoint.is_backend
+        and (endpoint.owner in avoided or endpoint.record.phase is Phase.NOT_LISTENING)
+        and (endpoint.record.service, endpoint.record.ports) in served
+        else endpoint
+        for endpoint in endpoints
     ]
 
 
@@ -97,15 +101,18 @@ def prefer_nodes(
         preferred: The result of `balance.preferred_nodes` for this node.
     """
     served = {
-        (it.record.service, it.record.ports)
-        for it in endpoints
-        if it.record.traffic.balance is balance and it.owner in preferred and it.is_backend
+        (endpoint.record.service, endpoint.record.ports)
+        for endpoint in endpoints
+        if endpoint.record.traffic.balance is balance
+        and endpoint.owner in preferred
+        and endpoint.is_backend
     }
     if not served:
         return endpoints
     return [
-        replace(it, is_passed_over=True)
-        if it.owner not in preferred and (it.record.service, it.record.ports) in served
-        else it
-        for it in endpoints
+        replace(endpoint, is_passed_over=True)
+        if endpoint.owner not in preferred
+        and (endpoint.record.service, endpoint.record.ports) in served
+        else endpoint
+        for endpoint in endpoints
     ]

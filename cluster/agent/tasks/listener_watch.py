@@ -93,7 +93,9 @@ class ListenerWatch:
 
     async def _run_round(self) -> None:
         tasks: dict[str, LocalTask] = {
-            key: it.local for key, it in self._tasks.runners.items() if _is_watched(it.local)
+            key: runner.local
+            for key, runner in self._tasks.runners.items()
+            if _is_watched(runner.local)
         }
         self._watches = {key: self._watches.get(key) or _Watch() for key in tasks}
         expected: dict[str, Collection[Listener]] = {}

@@ -139,17 +139,18 @@ class TaskTable:
     def open_ports(self) -> OpenPorts:
         """Return the open ports of the serving tasks whose phase does not tell them."""
         return {
-            it.task.id: it.history.listening
-            for it in self.local_tasks()
-            if it.history.listening and it.phase is not None and it.phase.is_serving
+            local.task.id: local.history.listening
+            for local in self.local_tasks()
+            if local.history.listening and local.phase is not None and local.phase.is_serving
         }
 
     def checked_hosts(self) -> dict[TaskId, frozenset[str]]:
         """Return the hostnames that the health check of each starting task may use."""
         return {
-            task: it.local.checked_hosts
-            for task, it in self.runners.items()
-            if it.local.checked_hosts is not None and it.local.phase in {None, Phase.STARTING}
+            task: runner.local.checked_hosts
+            for task, runner in self.runners.items()
+            if runner.local.checked_hosts is not None
+            and runner.local.phase in {None, Phase.STARTING}
         }
 
     def to_report(self, task: TaskId) -> TaskStatus | None:

@@ -200,8 +200,8 @@ def decode_states_untrusted(body: bytes) -> _States:
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return {}
     return {
-        address: AddressStatus(it.state, printable(it.interface), printable(it.detail))
-        for address, it in found.items()
+        address: AddressStatus(status.state, printable(status.interface), printable(status.detail))
+        for address, status in found.items()
     }
 
 

@@ -53,7 +53,8 @@ async def run_diagnostics(backend: StoreAndLocal, request: web.Request) -> web.R
     problems = view.problems()
     if is_read_only(request):
         problems = [
-            replace(it, cause=str(visible(it.cause, HEADLINE, it.reason))) for it in problems
+            replace(problem, cause=str(visible(problem.cause, HEADLINE, problem.reason)))
+            for problem in problems
         ]
     names = {str(key): node.description.hostname for key, node in view.snapshot.nodes.items()}
     found = with_problems(found, problems, hostname, names)

@@ -76,9 +76,10 @@ def unmounted_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str
     unmounted = (it for it in bindings if is_unmounted(it, service, snapshot))
     by_copy = {(it.volume, it.node): it for it in unmounted}
     return [
-        f"{it.owner} does not mount its earlier data in {it.volume} on node {it.node_name}. To "
-        f"keep it, mount it at another path. To give it up, run `hivewire {_release(it)}`"
-        for it in by_copy.values()
+        f"{hidden.owner} does not mount its earlier data in {hidden.volume} on node "
+        f"{hidden.node_name}. To keep it, mount it at another path. To give it up, run "
+        f"`hivewire {_release(hidden)}`"
+        for hidden in by_copy.values()
     ]
 
 
@@ -160,15 +161,15 @@ def _copy_commands(found: list[HiddenData], service: Service, snapshot: Snapshot
             return []
         return [_copy(found[0].binding, NEW_VOLUME), _release(found[0].binding)]
     can_restore = all(
-        _is_plain_name(it.successor)
-        and not bindings_of(snapshot, it.successor)
-        and has_only_one_heir(it, found, service)
-        for it in found
+        _is_plain_name(hidden.successor)
+        and not bindings_of(snapshot, hidden.successor)
+        and has_only_one_heir(hidden, found, service)
+        for hidden in found
     )
     paths = {it.path for it in found}
     has_options = any(
-        it.mount.driver_options and it.target in paths
-        for it in replica_mounts(service, found[0].binding)
+        mounted.mount.driver_options and mounted.target in paths
+        for mounted in replica_mounts(service, found[0].binding)
     )
     if not can_restore or has_options or service.spec.mode is not ServiceMode.REPLICATED:
         return []
@@ -209,9 +210,9 @@ def _writers(found: list[HiddenData], snapshot: Snapshot) -> list[ServiceSpec]:
     """Return the existing services that are bound to the same copies, except for jobs."""
     names = {it.binding.service for it in found} | {
         other.service
-        for it in found
-        for other in bindings_of(snapshot, it.binding.volume)
-        if other.node == it.binding.node
+        for hidden in found
+        for other in bindings_of(snapshot, hidden.binding.volume)
+        if other.node == hidden.binding.node
     }
     specs = (it.spec for it in snapshot.services.values() if it.spec.name in names)
     return sorted((it for it in specs if not it.mode.is_job), key=lambda it: it.name)

@@ -46,11 +46,11 @@ def users(snapshot: Snapshot, file: SecretOrConfig, stack: str | None = None) ->
     one-off commands, because an update would run them again.
     """
     return [
-        it
-        for it in snapshot.services.values()
-        if _used_versions(it.spec, file)
-        and not _runs_once(snapshot, it)
-        and (stack is None or it.spec.labels.get(STACK_LABEL) != stack)
+        service
+        for service in snapshot.services.values()
+        if _used_versions(service.spec, file)
+        and not _runs_once(snapshot, service)
+        and (stack is None or service.spec.labels.get(STACK_LABEL) != stack)
     ]
 
 

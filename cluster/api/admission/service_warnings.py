@@ -183,10 +183,10 @@ def access_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     if not is_restricted and not is_exempt:
         return found
     found += (
-        f"{ALLOW_LABEL} does not admit the guest {it.service_name} by its name alone: list it as "
-        f"{guest_caller(it.service_name, it.node)}"
-        for it in guests(snapshot)
-        if it.service_name.lower() in (spec.settings.allowed_names or ())
+        f"{ALLOW_LABEL} does not admit the guest {guest.service_name} by its name alone: "
+        f"list it as {guest_caller(guest.service_name, guest.node)}"
+        for guest in guests(snapshot)
+        if guest.service_name.lower() in (spec.settings.allowed_names or ())
     )
     networks = {attachment.target for attachment in spec.task.networks}
     for other in (service.spec for service in snapshot.services.values()):

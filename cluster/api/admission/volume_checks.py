@@ -89,9 +89,9 @@ def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot, peers: list[st
     specs = (service.spec for service in snapshot.services.values())
     others = {it.name for it in specs if not (it.mode.is_job or it.settings.shares_volumes)}
     done = {
-        it.spec.name: it.spec.task
-        for it in snapshot.services.values()
-        if has_completed(snapshot, it)
+        service.spec.name: service.spec.task
+        for service in snapshot.services.values()
+        if has_completed(snapshot, service)
     }
     if done.get(spec.name) == spec.task:
         return []
@@ -145,9 +145,9 @@ def bound_volume_warnings(snapshot: Snapshot, node: Node, consequence: str) -> l
         consequence: Text to append to the warning, such as the effect or the remedy.
     """
     volumes = sorted(
-        f"{it.volume} ({it.owner})"
-        for it in all_bindings(snapshot)
-        if it.node == node.id and it.slot
+        f"{binding.volume} ({binding.owner})"
+        for binding in all_bindings(snapshot)
+        if binding.node == node.id and binding.slot
     )
     text = f"node {node_name(node)} holds the volumes {', '.join(volumes)}: {consequence}"
     return [text] if volumes else []

@@ -41,9 +41,9 @@ Listings = Mapping[NodeId, Mapping[str, ListedVolume]]
 def volumes_to_compare(spec: ServiceSpec, snapshot: Snapshot) -> set[str]:
     """Return the names of the volumes for which `check_settings` needs the nodes' listings."""
     return {
-        it.source
-        for it in spec.task.mounts
-        if it.source and (_has_options(it, spec, snapshot) or _new_labels(it, snapshot))
+        mount.source
+        for mount in spec.task.mounts
+        if mount.source and (_has_options(mount, spec, snapshot) or _new_labels(mount, snapshot))
     }
 
 

@@ -210,7 +210,8 @@ def ingress_tables(
     return {
         "ingress": {"self": Ingress(info.serves_ipv6, info.ingress_mtu)},
         "floating": {
-            it.spec.address: _floating_row(it, nodes, reports, problems) for it in info.floating
+            floating.spec.address: _floating_row(floating, nodes, reports, problems)
+            for floating in info.floating
         },
     }
 

@@ -314,9 +314,10 @@ def _destinations(snapshot: Snapshot, query: _Query) -> Iterator[Destination]:
     for service, asked in ((it, q) for it in snapshot.services.values() for q in (query, listing)):
         name, vips = service.spec.name, _vips(service)
         networks = tuple(
-            it.target
-            for it in service.spec.task.networks
-            if asked.matches(it.target, [name], it.aliases) or vips.get(it.target) == query.host
+            attachment.target
+            for attachment in service.spec.task.networks
+            if asked.matches(attachment.target, [name], attachment.aliases)
+            or vips.get(attachment.target) == query.host
         )
         if networks or asked.host == name.lower():
             tasks = tuple(task for task in current if task.service == service.id)
@@ -341,10 +342,12 @@ def _task_networks(task: Task, query: _Query) -> tuple[NetworkId, ...]:
     names, chosen = [short_id(task.id)], [task.spec.hostname]
     (chosen if is_alone else names).extend(own)
     return tuple(
-        it.network
-        for it in task.attachments
-        if it.address == query.host
-        or query.matches(it.network, names, (*chosen, *(it.aliases if is_alone else ())))
+        attachment.network
+        for attachment in task.attachments
+        if attachment.address == query.host
+        or query.matches(
+            attachment.network, names, (*chosen, *(attachment.aliases if is_alone else ()))
+        )
     )
 
 

@@ -82,9 +82,9 @@ def _tunnel_remedy(case: Case, task: Task, evidence: Evidence) -> str:
 def _endpoint_remedies(case: Case, task: Task) -> list[str]:
     """Return a remedy for each way in which the two ends themselves may block a connection."""
     found = [
-        f"{display_name(it)} has NET_ADMIN, so check its own routes and firewall rules."
-        for it in (task, case.source)
-        if not {"ALL", "CAP_NET_ADMIN"}.isdisjoint(it.spec.options.capabilities_added)
+        f"{display_name(end)} has NET_ADMIN, so check its own routes and firewall rules."
+        for end in (task, case.source)
+        if not {"ALL", "CAP_NET_ADMIN"}.isdisjoint(end.spec.options.capabilities_added)
     ]
     if task.guest is not None:
         found.append(

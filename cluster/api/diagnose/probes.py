@@ -63,9 +63,9 @@ def run_probes(request: ProbeRequest) -> ProbeResult:
     listeners = own_listeners()
     ports = sorted({(it.protocol, it.port) for it in listeners})
     bound = [
-        str(it.address)
-        for it in listeners
-        if (it.protocol, it.port) == (request.protocol, request.port)
+        str(listener.address)
+        for listener in listeners
+        if (listener.protocol, listener.port) == (request.protocol, request.port)
     ]
     return ProbeResult(
         dns=dns,

@@ -253,7 +253,8 @@ def endpoints_of(container: Container) -> dict[str, Json]:
     task, assignment = container.task, container.assignment
     addresses = {attachment.network: attachment.address for attachment in task.attachments}
     requests = [
-        NetworkAttachmentSpec(it.network, it.aliases, it.address) for it in task.attachments
+        NetworkAttachmentSpec(attachment.network, attachment.aliases, attachment.address)
+        for attachment in task.attachments
     ]
     if is_standalone(task):
         requests = list(task.spec.networks)

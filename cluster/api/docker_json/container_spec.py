@@ -330,7 +330,8 @@ def with_file(spec: ServiceSpec, old: FileId, new: FileId) -> ServiceSpec:
 
     def changed(references: tuple[FileReference, ...]) -> tuple[FileReference, ...]:
         return tuple(
-            msgspec.structs.replace(it, id=new) if it.id == old else it for it in references
+            msgspec.structs.replace(reference, id=new) if reference.id == old else reference
+            for reference in references
         )
 
     sent = as_object(msgspec.json.decode(spec.docker)) or {}

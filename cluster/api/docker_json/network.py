@@ -242,12 +242,12 @@ def _ipam(network: Network) -> list[Json]:
     ipv6 = () if gateway6 is None else (SubnetSpec(network.subnet6, str(gateway6.ip)),)
     return [
         {
-            "Subnet": it.subnet,
-            **({"IPRange": it.ip_range} if it.ip_range else {}),
-            "Gateway": it.gateway,
-            **({"AuxiliaryAddresses": it.aux_addresses} if it.aux_addresses else {}),
+            "Subnet": subnet.subnet,
+            **({"IPRange": subnet.ip_range} if subnet.ip_range else {}),
+            "Gateway": subnet.gateway,
+            **({"AuxiliaryAddresses": subnet.aux_addresses} if subnet.aux_addresses else {}),
         }
-        for it in (*network.subnets, *ipv6)
+        for subnet in (*network.subnets, *ipv6)
     ]
 
 

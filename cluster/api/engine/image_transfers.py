@@ -239,7 +239,8 @@ async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
     async with _using(await _find_upload(backend, request)) as staging:
         commit = await _read(request, _Commit)
         images = [
-            StagedImage(it.id, read_names_untrusted(it.names), it.confirmed) for it in commit.images
+            StagedImage(image.id, read_names_untrusted(image.names), image.confirmed)
+            for image in commit.images
         ]
         digests = await while_connected(request, _load(backend, staging, images, commit.layers))
     loaded = [{"ID": it.id, "Digest": digest} for it, digest in zip(images, digests, strict=True)]

@@ -178,8 +178,8 @@ def _matches(image: StoredImage, filters: Filters, now: float) -> bool:
         filters.labels("label", dict(image.description.config.labels))
         and (not patterns or any(_is_named(it, p) for it in image.tags for p in patterns))
         and all(
-            created_at(image) < read_until_filter_untrusted(it, now)
-            for it in filters.values("until")
+            created_at(image) < read_until_filter_untrusted(until, now)
+            for until in filters.values("until")
         )
     )
 

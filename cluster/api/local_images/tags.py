@@ -165,7 +165,9 @@ async def read_local_names(store: ImageStore) -> LocalNames:
     def read() -> LocalNames:
         entries = (entry for entry, _ in store.catalog.entries() if entry.is_local)
         return {
-            it.reference.pinned: tag for it in entries if (tag := _tag_of(store, NodeId(""), it))
+            entry.reference.pinned: tag
+            for entry in entries
+            if (tag := _tag_of(store, NodeId(""), entry))
         }
 
     async def read_unless_hung() -> LocalNames:

@@ -219,11 +219,11 @@ def _without_updates(snapshot: Snapshot, before: Snapshot) -> Snapshot:
 
 def _prediction(forecast: Forecast, service: Service, before: Snapshot) -> Json:
     sources = [
-        it.source
-        for it in service.spec.task.mounts
-        if it.kind is MountKind.BIND and not (it.creates_source or is_template(it.source))
+        mount.source
+        for mount in service.spec.task.mounts
+        if mount.kind is MountKind.BIND and not (mount.creates_source or is_template(mount.source))
         # The node provides these paths itself.
-        if not (is_engine_socket(it) or PurePosixPath(it.source).is_relative_to(DOCKER_ROOT))
+        if not (is_engine_socket(mount) or PurePosixPath(mount.source).is_relative_to(DOCKER_ROOT))
     ]
     nodes = forecast.nodes(service.id) | _alternative_nodes(service.spec, before)
     error, reason = forecast.placement_error(service)

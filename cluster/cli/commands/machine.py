@@ -411,9 +411,9 @@ def _check_bound_volumes(
     names = {it.text("Spec.Name") for it in services}
     mounts = [m for it in services for m in it.items("Spec.TaskTemplate.ContainerSpec.Mounts")]
     bound = [
-        (it.text("Name"), it.text("Owner"))
-        for it in daemon.get(BINDINGS_PATH).items()
-        if it.text("NodeID") == node and it.number("Slot")
+        (binding.text("Name"), binding.text("Owner"))
+        for binding in daemon.get(BINDINGS_PATH).items()
+        if binding.text("NodeID") == node and binding.number("Slot")
     ]
     needed = sorted(
         f"{volume} ({owner})"

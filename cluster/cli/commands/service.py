@@ -370,7 +370,8 @@ def rebalance(*, names: tuple[str, ...], dry_run: bool, detach: bool, quiet: boo
         plan = daemon.post(path, {"dryRun": "1"} if dry_run else None)
         moves = plan.at("Moves").items()
         lines = [
-            f"{name}.{it.number('Slot')}: {it.text('From')} -> {it.text('To')}" for it in moves
+            f"{name}.{move.number('Slot')}: {move.text('From')} -> {move.text('To')}"
+            for move in moves
         ]
         if not quiet:
             echo("\n".join(lines) or f"{name}: nothing to move")

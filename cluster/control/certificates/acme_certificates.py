@@ -103,10 +103,10 @@ def obsolete(snapshot: Snapshot, now: float) -> list[DeleteCertificate]:
     required = _required(snapshot)
     return [
         DeleteCertificate(key)
-        for key, it in sorted(snapshot.certificates.items())
+        for key, certificate in sorted(snapshot.certificates.items())
         if key not in required
-        and max(it.expires_at, it.next_attempt_at) <= now
-        and not it.txt_value
+        and max(certificate.expires_at, certificate.next_attempt_at) <= now
+        and not certificate.txt_value
     ]
 
 

@@ -115,7 +115,7 @@ def check_address(
             raise ConflictError(f"{in_use} service {service.spec.name}")
     for other in snapshot.tasks.values():
         is_held = not is_ended(other.status.state) and any(
-            (it.network, it.address) == wanted for it in other.attachments
+            (attachment.network, attachment.address) == wanted for attachment in other.attachments
         )
         is_configured = any((it.target, it.address) == wanted for it in other.spec.networks)
         if is_needed_now and is_held and other.id != task.id:
@@ -150,7 +150,7 @@ def check_share(snapshot: Snapshot, task: Task, added: Iterable[NetworkAttachmen
             continue
         claims = (claim for it in tasks for claim in it.attachments if claim.network == network.id)
         others = index.usage(snapshot, network.id).held - {
-            address_to_int(it.address) for it in claims
+            address_to_int(claim.address) for claim in claims
         }
         taken = sum(it in span for span in map(allocatable, network.subnets) for it in others)
         if 2 * len(own) >= sum(map(capacity, network.subnets)) - taken:

@@ -43,10 +43,10 @@ class Observations:
 def lost_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
     """Return the IDs of the nodes that are down, or are silent without an announced restart."""
     return frozenset(
-        it.id
-        for it in snapshot.nodes.values()
-        if it.state is NodeState.DOWN
-        or (it.id in silent and it.state is not NodeState.DISCONNECTED)
+        node.id
+        for node in snapshot.nodes.values()
+        if node.state is NodeState.DOWN
+        or (node.id in silent and node.state is not NodeState.DISCONNECTED)
     )
 
 

@@ -104,8 +104,8 @@ def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
 def filled_count(spec: ServiceSpec, slots: Slots) -> int:
     """Return the number of tasks that are live, or have completed as they should."""
     return sum(
-        is_live(it) or (it.status.state is TaskState.COMPLETE and not _has_crashed(spec, it))
-        for it, _ in slots
+        is_live(task) or (task.status.state is TaskState.COMPLETE and not _has_crashed(spec, task))
+        for task, _ in slots
     )
 
 

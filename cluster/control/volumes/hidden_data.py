@@ -122,10 +122,10 @@ def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
         if hidden.successor
     ]
     return [
-        it
-        for it in found
-        if not _is_succeeded(it, found, parent, snapshot)
-        or _is_outdated(it.successor, it.binding, snapshot)
+        hidden
+        for hidden in found
+        if not _is_succeeded(hidden, found, parent, snapshot)
+        or _is_outdated(hidden.successor, hidden.binding, snapshot)
     ]
 
 
@@ -142,9 +142,9 @@ def is_unmounted(binding: VolumeBinding, service: Service, snapshot: Snapshot) -
         return False
     names = {it.service for it in bindings_of(snapshot, binding.volume) if it.node == binding.node}
     return not any(
-        mounts(it)
-        for it in snapshot.services.values()
-        if it.id != service.id and (it.spec.settings.job_of or it.spec.name) in names
+        mounts(other)
+        for other in snapshot.services.values()
+        if other.id != service.id and (other.spec.settings.job_of or other.spec.name) in names
     )
 
 
@@ -190,8 +190,13 @@ def replica_mounts(service: Service, binding: VolumeBinding) -> list[ReplicaMoun
     )
     local = local_mounts(spec.task, spec.settings)
     return [
-        ReplicaMount(it, volume_name(task, it), normpath(expand_path(task, it.target)), it in local)
-        for it in spec.task.mounts
+        ReplicaMount(
+            mount,
+            volume_name(task, mount),
+            normpath(expand_path(task, mount.target)),
+            mount in local,
+        )
+        for mount in spec.task.mounts
     ]
 
 
@@ -219,8 +224,8 @@ def is_not_used_yet(binding: VolumeBinding, stored: Service, snapshot: Snapshot)
     of_replica = [it for it in tasks if slot_name(it) == binding.owner]
     users = [it for it in of_replica if _mounts_volume(it, binding.volume)]
     has_predecessor = any(
-        should_run(it) and it.status.state is TaskState.RUNNING and it not in users
-        for it in of_replica
+        should_run(task) and task.status.state is TaskState.RUNNING and task not in users
+        for task in of_replica
     )
     return has_predecessor and all(it.standby_for for it in users)
 
@@ -268,10 +273,11 @@ def _hidden_by_update(
             found.append(HiddenData(binding, Cause.UNBOUND, old.mount, old.target))
         else:
             found += (
-                HiddenData(binding, Cause.COVERED, old.mount, it.target)
-                for it in after.values()
-                if _innermost(before, it.target) is old and it is not new
-                if _takes_data(it.mount) and not _is_current_copy(it.volume, binding, snapshot)
+                HiddenData(binding, Cause.COVERED, old.mount, mounted.target)
+                for mounted in after.values()
+                if _innermost(before, mounted.target) is old and mounted is not new
+                if _takes_data(mounted.mount)
+                and not _is_current_copy(mounted.volume, binding, snapshot)
             )
     return found
 

@@ -156,9 +156,9 @@ def _next_tasks(snapshot: Snapshot, node: NodeId) -> list[Task]:
     """Return a task with the current spec for each slot that runs on, or is bound to, the node."""
     services = {it.spec.name: it for it in snapshot.services.values()}
     tasks = [
-        Task(TaskId(""), service.id, it.service, service.spec.task, it.slot, node)
-        for it in all_bindings(snapshot)
-        if it.node == node and (service := services.get(it.service))
+        Task(TaskId(""), service.id, binding.service, service.spec.task, binding.slot, node)
+        for binding in all_bindings(snapshot)
+        if binding.node == node and (service := services.get(binding.service))
     ]
     tasks += filter(is_live, snapshot.tasks.by_node.get(node, NO_TASKS).values())
     by_slot = {

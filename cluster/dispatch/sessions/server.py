@@ -523,9 +523,9 @@ class SessionServer:
         # A status for a pending task would bypass the scheduler. An unknown task may be newer than
         # this manager's state; if it is not, applying its status changes nothing.
         reports = [
-            replace(it, status=without_newer_fields(it.status, self._replica.level))
-            for it in batch.statuses
-            if it.task in assigned or it.task not in tasks
+            replace(report, status=without_newer_fields(report.status, self._replica.level))
+            for report in batch.statuses
+            if report.task in assigned or report.task not in tasks
         ]
         try:  # the proposer would reject the statuses of all nodes in the same transaction
             check_features(reports, self._replica.level)

@@ -88,10 +88,12 @@ class CopyKeeper:
         """Return the images that are incomplete, or not stored as local images under that name."""
         store, complete = self._store, complete_images(self._store, set(map(digest_of, images)))
         return [
-            it
-            for it in images
+            image
+            for image in images
             if not (
-                digest_of(it) in complete and store.local(parse_reference(it)) and store.find(it)
+                digest_of(image) in complete
+                and store.local(parse_reference(image))
+                and store.find(image)
             )
         ]
 

@@ -68,10 +68,10 @@ def declared_labels(settings: type) -> Mapping[str, Label]:
     """Return the labels with which the fields of a class are annotated, by field name."""
     defaults = settings()
     return {
-        field: replace(it, default=it.default or f"`{_text(getattr(defaults, field))}`")
+        field: replace(label, default=label.default or f"`{_text(getattr(defaults, field))}`")
         for field, hint in get_type_hints(settings, include_extras=True).items()
-        for it in get_args(hint)
-        if isinstance(it, Label)
+        for label in get_args(hint)
+        if isinstance(label, Label)
     }
 
 
@@ -139,8 +139,8 @@ def read_restriction(label: str, text: str, count_max: int) -> tuple[str, ...]:
         InvalidArgumentError: If the list is malformed, too long or empty.
     """
     found = [
-        it.supernet(new_prefix=0) if it.is_unspecified else it
-        for it in read_networks(label, text, count_max)
+        network.supernet(new_prefix=0) if network.is_unspecified else network
+        for network in read_networks(label, text, count_max)
     ]
     if not found:  # typically an unset variable in a Compose file
         raise InvalidArgumentError(

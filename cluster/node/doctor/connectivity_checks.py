@@ -59,7 +59,9 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     views = {view.node_id: view for view in agent.peer.members()}
     alive = {n.id: n for n in others if n.id in views and views[n.id].state is MemberState.ALIVE}
     dialable = {
-        it: views[it.id].address for it in alive.values() if is_dialable(it, views[it.id].address)
+        node: views[node.id].address
+        for node in alive.values()
+        if is_dialable(node, views[node.id].address)
     }
     pool = IPv4Network(agent.info.gateway_pool)
     blocked = await asyncio.to_thread(system.find_pool_conflicts, pool)
@@ -97,11 +99,11 @@ def _across_nat(info: ClusterInfo, own: NodeId, views: Mapping[str, MemberView])
         return set()
     is_behind_nat = any(it.id == own and it.is_behind_nat for it in info.nodes)
     return {
-        it.index
-        for it in info.nodes
+        node.index
+        for node in info.nodes
         if is_behind_nat
-        or it.is_behind_nat
-        or (it.id in views and views[it.id].address != it.address)
+        or node.is_behind_nat
+        or (node.id in views and views[node.id].address != node.address)
     }
 
 

@@ -52,9 +52,11 @@ def wanted_images(snapshot: Snapshot, manager: NodeId) -> dict[str, str]:
     if Condition.DISK_PRESSURE in node.description.conditions:
         return {}  # the Raft log needs the space more
     return {
-        image: it.spec.task.registry_auth if is_same_registry(it.spec.task.image, image) else ""
-        for it in sorted(snapshot.services.values(), key=lambda it: it.meta.updated_at)
-        for image in grants_in_use(snapshot, it)
+        image: service.spec.task.registry_auth
+        if is_same_registry(service.spec.task.image, image)
+        else ""
+        for service in sorted(snapshot.services.values(), key=lambda it: it.meta.updated_at)
+        for image in grants_in_use(snapshot, service)
     }
 
 

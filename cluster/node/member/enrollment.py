@@ -190,7 +190,9 @@ class Enrollment:
                 data_device=addresses.device_of(data_address or address, interfaces),
                 managers=tuple((m.node, m.address) for m in response.managers),
                 names=tuple(
-                    it for it in map(with_port, request.remote_addresses) if it not in listed
+                    address
+                    for address in map(with_port, request.remote_addresses)
+                    if address not in listed
                 ),
             ),
         )

@@ -86,9 +86,16 @@ def member_entries(
         )
 
     return [
-        MemberEntry(it.id, it.address, it.gossip_port, it.data_address, it.gossip_key, roaming(it))
-        for it in info.nodes
-        if it.address and it.gossip_key
+        MemberEntry(
+            node.id,
+            node.address,
+            node.gossip_port,
+            node.data_address,
+            node.gossip_key,
+            roaming(node),
+        )
+        for node in info.nodes
+        if node.address and node.gossip_key
     ]
 
 

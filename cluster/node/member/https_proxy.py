@@ -108,9 +108,11 @@ class ServerErrors:
         """Record the current counters at monotonic time `now`, and return the services' faults."""
         before = self._counts
         self._counts = {
-            it.service: Counter({**it.statuses, _STALLS: it.stalls, _RECOVERIES: it.recoveries})
-            for it in traffic
-            if it.service
+            counts.service: Counter(
+                {**counts.statuses, _STALLS: counts.stalls, _RECOVERIES: counts.recoveries}
+            )
+            for counts in traffic
+            if counts.service
         }
         self._recent = {service: self._recent.get(service, []) for service in self._counts}
         self.poll_s = ERRORS_POLL_S if self._counts.keys() - before.keys() else POLL_S

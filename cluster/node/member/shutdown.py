@@ -165,9 +165,9 @@ class ShutdownCoordinator:
     def _remaining_nodes(self) -> list[NodeId]:
         """Return the other nodes that are ready and not shutting down."""
         return [
-            it.id
-            for it in self._agent.info.nodes
-            if it.state is NodeState.READY and not it.is_shutting_down and it.id != self._node
+            node.id
+            for node in self._agent.info.nodes
+            if node.state is NodeState.READY and not node.is_shutting_down and node.id != self._node
         ]
 
     def _awaits_move(self) -> bool:

@@ -127,7 +127,9 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
         "hivewire_cluster_job_last_success_timestamp_seconds",
         "Unix time at which each scheduled job last succeeded, or 0 if it never has.",
         lambda s: {
-            it.spec.name: it.runs.succeeded_at for it in s.services.values() if it.spec.is_scheduled
+            service.spec.name: service.runs.succeeded_at
+            for service in s.services.values()
+            if service.spec.is_scheduled
         },
         ("service",),
     ),
@@ -136,7 +138,9 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
 
 def _networks(state: Snapshot) -> list[Network]:
     found = (
-        it for it in state.networks.values() if not it.spec.ingress or MTU_OPTION in it.spec.options
+        network
+        for network in state.networks.values()
+        if not network.spec.ingress or MTU_OPTION in network.spec.options
     )
     return sorted(found, key=lambda it: (it.meta.created_at, it.id))[:NETWORKS_MAX]
 
@@ -147,9 +151,9 @@ def _overlays(state: Snapshot) -> list[Network]:
 
 def _subnets(state: Snapshot) -> dict[tuple[str, str], float]:
     return {
-        (it.spec.name, family): count
-        for it in _overlays(state)
-        for family, count in (("ipv4", len(it.subnets)), ("ipv6", int(bool(it.subnet6))))
+        (network.spec.name, family): count
+        for network in _overlays(state)
+        for family, count in (("ipv4", len(network.subnets)), ("ipv6", int(bool(network.subnet6))))
     }
 
 

@@ -131,7 +131,9 @@ def _tar_files(source: Path, plain: Path) -> dict[str, Slice]:
             raise ArchiveError("it is compressed twice")
         members = dict(tar_file.members(archive, size_bytes_max))
     files = {
-        name: Slice(source, it.offset_data, it.size) for name, it in members.items() if it.isreg()
+        name: Slice(source, member.offset_data, member.size)
+        for name, member in members.items()
+        if member.isreg()
     }
     for name, it in members.items():  # Docker links the layers that occur more than once
         if it.linkname and (target := files.get(tar_file.link_target(name, it))):

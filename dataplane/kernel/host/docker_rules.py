@@ -177,6 +177,7 @@ def _nft_rules(version: int) -> str:
         chains = dumps.read_chains(channel.dump(dumps.list_chains()), "filter")
     family = {4: socket.AF_INET, 6: socket.AF_INET6}[version]
     is_used = any(
-        it == family and name.startswith(("DOCKER", IPTABLES_CHAIN)) for it, name in chains
+        chain_family == family and name.startswith(("DOCKER", IPTABLES_CHAIN))
+        for chain_family, name in chains
     )
     return iptables.run(iptables.NFT[version], "-S") if is_used else ""

@@ -85,9 +85,10 @@ def find_dropped(
 def _translations(connections: Sequence[Connection]) -> str:
     """Return a table that stands in for the node's DNAT, and preempts the host's source NAT."""
     dnat = "".join(
-        f"{it.protocol} sport {port} dnat to {it.backend[0]}:{it.backend[1]}\n"
-        for port, it in enumerate(connections, _FIRST_CLIENT_PORT)
-        if it.backend
+        f"{connection.protocol} sport {port} "
+        f"dnat to {connection.backend[0]}:{connection.backend[1]}\n"
+        for port, connection in enumerate(connections, _FIRST_CLIENT_PORT)
+        if connection.backend
     )
     return (
         f"table ip {TABLE} {{\n"

@@ -61,7 +61,9 @@ def find_denied(probes: Collection[Probe], device: str, others: Collection[str])
     rules = recorders("input", "meta nfproto . meta l4proto . th dport")
     denied = run_in_copy({device, *others}, rules, lambda opened: _send(probes, device, opened))
     return {
-        it for it in probes if _KEY.pack(rt.family_of(it[0]), _PROTOCOLS[it[1]], it[2]) in denied
+        probe
+        for probe in probes
+        if _KEY.pack(rt.family_of(probe[0]), _PROTOCOLS[probe[1]], probe[2]) in denied
     }
 
 

@@ -89,9 +89,9 @@ def _other_source(route: dumps.Route, addresses: Sequence[dumps.LinkAddress]) ->
     if route.source.version == IPV4:
         hop = route.via or route.destination.network_address
         near = [
-            it
-            for it in usable
-            if hop in ip_network(f"{it.address}/{it.prefix_length}", strict=False)
+            address
+            for address in usable
+            if hop in ip_network(f"{address.address}/{address.prefix_length}", strict=False)
         ]
         usable = (near or usable)[:1]
     return next((it.address for it in usable if it.address != route.source), None)

@@ -141,9 +141,9 @@ class FlushGuard:
         sandbox that is to be removed stays restricted until then.
         """
         self._desired = {
-            name: egress_rules.uplink(name, it.egress)
-            for name, it in desired.sandboxes.items()
-            if it.egress is not None
+            name: egress_rules.uplink(name, sandbox.egress)
+            for name, sandbox in desired.sandboxes.items()
+            if sandbox.egress is not None
         }
         self._desired_transit = _transit_rules(desired.rules)
         if self._owner is not None:

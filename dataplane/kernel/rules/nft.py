@@ -367,5 +367,6 @@ def _commands(
         yield step.value.format(balancer, target)
         if step is Step.FILL:
             yield from (
-                f"add rule {balancer.table} {target.chain} {it}" for it in target.rules(rotation)
+                f"add rule {balancer.table} {target.chain} {rule}"
+                for rule in target.rules(rotation)
             )

@@ -70,8 +70,11 @@ def delta(before: Rendered, after: Rendered) -> tuple[bytes, ...]:
         for change in nft.steps(before.targets[family], targets)
     ]
     first, last = (
-        [_chain(family, kind, nft.generation_chain(it.digest)) for family in it.targets]
-        for kind, it in ((_DELETE_CHAIN, before), (_NEW_CHAIN, after))
+        [
+            _chain(family, kind, nft.generation_chain(generation.digest))
+            for family in generation.targets
+        ]
+        for kind, generation in ((_DELETE_CHAIN, before), (_NEW_CHAIN, after))
     )
     return tuple(map(_transaction, nft.batches(first, changes, last, nft.TARGETS_MAX)))
 

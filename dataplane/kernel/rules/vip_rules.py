@@ -143,8 +143,8 @@ def starting_at(rendered: Rendered, firsts: Mapping[str, int]) -> Rendered:
     if not any(firsts.values()):
         return rendered
     vips = [
-        replace(it, backends=it.rotated(firsts[it.key])) if it.key in firsts else it
-        for it in rendered.vips
+        replace(vip, backends=vip.rotated(firsts[vip.key])) if vip.key in firsts else vip
+        for vip in rendered.vips
     ]
     return replace(rendered, vips=tuple(vips), targets=_by_family(vips))
 

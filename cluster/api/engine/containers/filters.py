@@ -56,7 +56,9 @@ class ContainerFilter:
         network_ids = (str(it["NetworkID"]) for it in endpoints.values())
         mounts = mounts_view(task, container.volumes)
         volumes = (
-            str(v) for it in mounts for v in (it.get("Name", it["Source"]), it["Destination"])
+            str(v)
+            for mount in mounts
+            for v in (mount.get("Name", mount["Source"]), mount["Destination"])
         )
         exited = container.state is ContainerState.EXITED
         return (

@@ -108,10 +108,10 @@ def _row(floating: JsonObject) -> Row:
     # The problems of other nodes matter only if none of them can take the address.
     states = ("conflict", "holder", *(() if holders or standbys else ("unavailable",)))
     problems = (
-        f"{it.text('Name')}: {it.text('Detail')}"
+        f"{node.text('Name')}: {node.text('Detail')}"
         for state in states
-        for it in nodes
-        if it.text("State") == state and it.text("Detail")
+        for node in nodes
+        if node.text("State") == state and node.text("Detail")
     )
     return {
         "Address": floating.text("Address"),

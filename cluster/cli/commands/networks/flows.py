@@ -49,7 +49,9 @@ def flows(*, service: str, denied: bool, suggest: bool, style: str) -> None:
         for line in (*(f"# Warning: {it}" for it in warnings), *_fragments(suggestions)):
             echo(printable(line))
         warnings += (
-            f"{s.text('Service')}: {it}" for s in suggestions for it in s.texts("Warnings")
+            f"{s.text('Service')}: {warning}"
+            for s in suggestions
+            for warning in s.texts("Warnings")
         )
     else:
         rows = map(_row, summary.items("Flows"))

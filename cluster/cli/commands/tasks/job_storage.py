@@ -58,10 +58,10 @@ def _obstacle(daemon: Client, parent: str, task: JsonObject) -> str:
         return f"failed to list the volumes of {parent}: {error.message}"
     named = {it.text("Source") for it in task.items("Spec.ContainerSpec.Mounts")}
     paths = [
-        it.text("Destination")
-        for it in mounts
-        if it.text("Name") not in named
-        if is_random_name(it.text("Name")) or task.text("ID") in it.text("Name")
+        mount.text("Destination")
+        for mount in mounts
+        if mount.text("Name") not in named
+        if is_random_name(mount.text("Name")) or task.text("ID") in mount.text("Name")
     ]
     if not paths:
         return ""
