@@ -55,11 +55,13 @@ class Memo:
         place, previous, current = (key, function), self._previous, self._current
         known, result, inner = current.get(place) or previous.get(place) or _NO_CALL
         if known != arguments:
-            self._previous, self._current = inner, {}
+            self._previous = inner
+            self._current = {}
             try:
                 result, inner = _reuse(result, function(*args, **kwargs)), self._current
             finally:
-                self._previous, self._current = previous, current
+                self._previous = previous
+                self._current = current
         current[place] = (arguments, result, inner)
         value: _Value = result
         return value

@@ -59,7 +59,9 @@ class Handshakes:
             on_verified: Called after a valid response with the member, its Hello, the salt of its
                 packets and the monotonic time.
         """
-        self._core, self._outbox, self._on_verified = core, outbox, on_verified
+        self._core = core
+        self._outbox = outbox
+        self._on_verified = on_verified
         self.local_hello = Hello(core.incarnation, "", 0, "", 0, 0)
         """Template of outgoing Hello messages. Its addresses are empty until gossip starts."""
         self.send_via_relays: Callable[[Member, int, Iterable[Iterable[Message]]], object]
@@ -135,7 +137,8 @@ class Handshakes:
 
     def _challenge(self, member: Member, *, now: float) -> int:
         if not member.challenge or now > member.challenge_created_at + _CHALLENGE_TTL_S / 2:
-            member.challenge, member.challenge_created_at = self._core.rng.getrandbits(64) | 1, now
+            member.challenge = self._core.rng.getrandbits(64) | 1
+            member.challenge_created_at = now
         member.challenge_sent_at = now
         return member.challenge
 

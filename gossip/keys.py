@@ -185,7 +185,8 @@ class PacketCipher:
             is_direct: Whether relays must not forward the packet.
         """
         if self._counter == _COUNTER_MAX:
-            self._counter, self.salt = 0, hashlib.blake2b(self.salt, digest_size=8).digest()
+            self._counter = 0
+            self.salt = hashlib.blake2b(self.salt, digest_size=8).digest()
         self._counter += 1
         magic = _DIRECT_MAGIC if is_direct else _MAGIC
         header = _HEADER.pack(magic, self.tag, receiver, self.salt, self._counter)

@@ -88,7 +88,8 @@ class NoteState:
 
     def forget_received(self) -> None:
         """Discard the notes of the member's previous daemon."""
-        self.received, self.sequence = {}, 0
+        self.received = {}
+        self.sequence = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -271,7 +272,9 @@ class Members:
             now: Current monotonic time, in seconds.
             by: ID of the node that reported the state, such as the one whose probe failed.
         """
-        member.state, member.reporter, member.since = state, by, now
+        member.state = state
+        member.reporter = by
+        member.since = now
         was_live, member.is_live = member.is_live, state <= MemberState.SUSPECT
         if member.is_live and not was_live:
             self._live = [*self._live, member.node_id]
@@ -284,7 +287,8 @@ class Members:
     def mark_alive(self, members: Iterable[Member]) -> None:
         """Set several members to ALIVE without a handshake. Used by simulations and tests."""
         for member in members:
-            member.state, member.is_live = MemberState.ALIVE, True
+            member.state = MemberState.ALIVE
+            member.is_live = True
             self._gone.pop(member.node_id, None)
         self._live = [node_id for node_id, member in self._all.items() if member.is_live]
         self.version += 1

@@ -42,7 +42,9 @@ class Notes:
         outbox: Outbox,
         send_via_relays: Callable[[Member, int, Iterable[Iterable[Message]]], object],
     ) -> None:
-        self._core, self._outbox, self._send_via_relays = core, outbox, send_via_relays
+        self._core = core
+        self._outbox = outbox
+        self._send_via_relays = send_via_relays
         self._own: NotesByNode = {}
         self._sequence = 0
 

@@ -59,12 +59,10 @@ class Outbox:
     ) -> None:
         self.capacity_bytes = core.config.packet_bytes_max - _OVERHEAD_BYTES
         """Space for encoded messages in one datagram."""
-        self._core, self._packet_cipher, self._scopes, self._queues = (
-            core,
-            packet_cipher,
-            scopes,
-            queues,
-        )
+        self._core = core
+        self._packet_cipher = packet_cipher
+        self._scopes = scopes
+        self._queues = queues
         self._response_budgets = TokenBuckets(rate=_RESPONSES_PER_S, burst=_RESPONSES_BURST)
         self.batches: dict[tuple[str, Address], _Batch] = {}
         self.forwarded: list[tuple[bytes, Address]] = []

@@ -44,7 +44,9 @@ class Paths:
     """Challenges the candidate addresses of members, and sets `Member.path`."""
 
     def __init__(self, core: Core, outbox: Outbox, reachability: Reachability) -> None:
-        self._core, self._outbox, self._reachability = core, outbox, reachability
+        self._core = core
+        self._outbox = outbox
+        self._reachability = reachability
         self._searches = TokenBuckets(rate=_SEARCHES_PER_S, burst=_SEARCHES_BURST)
 
     def check_listed(self, *, now: float) -> None:
@@ -84,7 +86,8 @@ class Paths:
                 return
             path.address = address
             self._core.events.append(AddressChanged(member.node_id, address))
-        path.is_working, path.misses = True, 0
+        path.is_working = True
+        path.misses = 0
         self._reachability.answered(member.node_id, is_direct=True)
 
     def _start_rounds(self, member: Member, now: float) -> None:

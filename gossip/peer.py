@@ -120,8 +120,11 @@ class Peer:
         """Event that is set when a note to this node changes. Its one consumer clears it."""
         self.advertised: Address | None = None
         """The address advertised to other nodes, or None until the sockets are open."""
-        self._clock, self._data_address, self._server_ssl = time.monotonic, data_address, server_ssl
-        self._client_ssl, self._node_of_untrusted = client_ssl, node_of_untrusted
+        self._clock = time.monotonic
+        self._data_address = data_address
+        self._server_ssl = server_ssl
+        self._client_ssl = client_ssl
+        self._node_of_untrusted = node_of_untrusted
         self._transport: Transport | None = None
         self._watchers: set[asyncio.Event] = set()
         self._protocol = GossipProtocol(

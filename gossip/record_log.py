@@ -211,7 +211,10 @@ class RecordLog:
 
     def clear(self) -> None:
         """Remove all records, but remember up to which version they had been received."""
-        self.records, self.views, self.size_bytes, self.live = {}, {}, 0, 0
+        self.records = {}
+        self.views = {}
+        self.size_bytes = 0
+        self.live = 0
 
     def cover(self, version: int) -> None:
         """Mark all versions up to `version` as received, and advance `maximum` to the next gap."""
@@ -395,7 +398,9 @@ class LogTable:
         log = self.get(scope, owner)
         if log is not None:
             log.clear()
-            log.ahead, log.is_evicted, log.head = set(), True, None
+            log.ahead = set()
+            log.is_evicted = True
+            log.head = None
             log.past.clear()
 
     def _open(self, scope: str, owner: str, stamp: Stamp) -> RecordLog | None:

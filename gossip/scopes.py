@@ -56,7 +56,10 @@ class Scopes:
         """Scopes whose visible records may have changed. Cleared by `GossipProtocol.events`."""
         self.dirty: set[str] = set()
         """IDs of the owners whose digest hashes are outdated. Cleared by `Digests`."""
-        self._core, self._members, self._sign, self._on_left = core, core.members, sign, on_left
+        self._core = core
+        self._members = core.members
+        self._sign = sign
+        self._on_left = on_left
         self._subscriptions: dict[str, int] = {}
         self._tombstones: dict[tuple[str, str], float] = {}
         self._peers: dict[str, list[str]] = {}
@@ -221,7 +224,8 @@ class Scopes:
             return self._members.live()
         at = (self._members.version, self._nodes_version)
         if at != self._peers_at:
-            self._peers, self._peers_at = {}, at
+            self._peers = {}
+            self._peers_at = at
         found = self._peers.get(scope)
         if found is None:
             live = self._members.live()

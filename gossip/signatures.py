@@ -57,7 +57,8 @@ class Signatures:
         Checks are limited per packet and per sender. This resets the first limit, and selects the
         sender for the second.
         """
-        self._sender, self._left = node_id, _CHECKS_PER_PACKET
+        self._sender = node_id
+        self._left = _CHECKS_PER_PACKET
 
     def sign_update(self, update: Update) -> Update:
         """Return a copy of `update` whose record is signed with this node's key."""

@@ -98,7 +98,8 @@ class Lag:
         lost_s = now - max(due, self._noted_at) if late_s > LAG_MIN_S else 0.0
         self.total_s += lost_s
         faded_s = self._recent_s * math.exp2((self._noted_at + lost_s - now) / _LAG_HALF_LIFE_S)
-        self._noted_at, self._recent_s = now, max(faded_s, min(late_s, _LAG_MAX_S))
+        self._noted_at = now
+        self._recent_s = max(faded_s, min(late_s, _LAG_MAX_S))
         self.score = int(self._recent_s / _LAG_PER_POINT_S)
 
 
@@ -108,7 +109,9 @@ class TokenBucket:
     __slots__ = ("_at", "_burst", "_rate", "_tokens")
 
     def __init__(self, *, rate: float, burst: float) -> None:
-        self._rate, self._burst, self._tokens = rate, burst, burst
+        self._rate = rate
+        self._burst = burst
+        self._tokens = burst
         self._at = 0.0
 
     def left(self, *, now: float) -> float:
@@ -132,7 +135,8 @@ class TokenBuckets:
     """A rate limiter with one token bucket per key, so that one client cannot starve the others."""
 
     def __init__(self, *, rate: float, burst: float) -> None:
-        self._rate, self._burst = rate, burst
+        self._rate = rate
+        self._burst = burst
         self._accounts: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def take(self, account: str, count: float = 1.0, *, now: float) -> bool:

@@ -127,8 +127,13 @@ class Transport:
                 belongs to another cluster.
         """
         self.counters = TransportCounters()
-        self._protocol, self._sockets, self._clock, self._wall = protocol, sockets, clock, wall
-        self._on_event, self._server_ssl, self._client_ssl = on_event, server_ssl, client_ssl
+        self._protocol = protocol
+        self._sockets = sockets
+        self._clock = clock
+        self._wall = wall
+        self._on_event = on_event
+        self._server_ssl = server_ssl
+        self._client_ssl = client_ssl
         self._node_of_untrusted = node_of_untrusted
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")

@@ -57,7 +57,8 @@ class AcmeClient:
         Raises:
             OSError: If the CA certificate in `settings` is invalid.
         """
-        self.settings, self.account_key = settings, key
+        self.settings = settings
+        self.account_key = key
         self._http = http
         self._tls = ssl.create_default_context(cadata=settings.ca_certificate or trusted or None)
         self._proxy, self._proxy_headers = _proxy_for(settings.directory)

@@ -78,7 +78,8 @@ async def _probe_tls(
     _: asyncio.StreamReader, writer: asyncio.StreamWriter, challenge: Challenge
 ) -> bool:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # compared below
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # compared below
     context.set_alpn_protocols([ACME_PROTOCOL])
     await writer.start_tls(context, server_hostname=challenge.name)
     found = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)

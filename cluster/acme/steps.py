@@ -62,7 +62,9 @@ class AcmeError(Exception):
             is_transient: Whether the same request may succeed later.
         """
         super().__init__(f"{kind}: {detail}")
-        self.kind, self.retry_s, self.is_transient = kind, retry_s, is_transient
+        self.kind = kind
+        self.retry_s = retry_s
+        self.is_transient = is_transient
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,8 @@ class LoopStats:
 class _TimedSelector(selectors.EpollSelector):
     def __init__(self) -> None:
         super().__init__()
-        self._due_at, self._cpu_s = time.monotonic(), time.thread_time()
+        self._due_at = time.monotonic()
+        self._cpu_s = time.thread_time()
         self._window_end = self._due_at + WINDOW_S
         self._current = self._previous = LoopStats()
 

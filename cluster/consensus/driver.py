@@ -162,7 +162,8 @@ class Driver:
             except Exception as error:  # noqa: BLE001 - reported through `failure`
                 self.fail(error)
                 return
-            self._write, self._writes_since = self._disk.submit(write), self._loop.time()
+            self._write = self._disk.submit(write)
+            self._writes_since = self._loop.time()
             try:
                 self._finish_write(self._write.exception(_BLOCKING_WAIT_S))
             except TimeoutError:

@@ -55,7 +55,8 @@ class Lag:
     def record(self, delay_s: float, now: float) -> None:
         """Record a delay that was observed at `now`, in monotonic seconds."""
         decayed_s = self._peak_s * math.exp2(min(self._at - now, 0.0) / _LAG_HALF_LIFE_S)
-        self._peak_s, self._at = min(max(delay_s, decayed_s), _LAG_S_MAX), now
+        self._peak_s = min(max(delay_s, decayed_s), _LAG_S_MAX)
+        self._at = now
 
     @property
     def round_trip_s(self) -> float:

@@ -69,7 +69,8 @@ class IncrementalBatch:
             self._changed |= changed_services(self._seen, snapshot)
             self._changed |= self._blocked
             self._seen = snapshot
-        was_set_back, self._now = now < self._now, now
+        was_set_back = now < self._now
+        self._now = now
         self._changed |= dict.fromkeys(
             i for i, at in self._due.items() if at <= now or was_set_back
         )

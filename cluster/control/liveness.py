@@ -174,7 +174,8 @@ class LivenessMonitor:
         cluster, origin = snapshot.cluster, inputs.started_at
         period_s = cluster.spec.heartbeat_period_s if cluster else HEARTBEAT_PERIOD_S
         if period_s != self._period_s:
-            self._period_s, self._period_changed_at = period_s, now - origin
+            self._period_s = period_s
+            self._period_changed_at = now - origin
         self._timers = {
             node.id: self._timers.get(node.id)
             or _Timers(max(0.0, wait_start(node.meta.created_at, now) - origin), period_s)
@@ -196,7 +197,8 @@ class LivenessMonitor:
             timers.overdue_since = None
             return state
         if timers.overdue_since is None:
-            timers.overdue_since, timers.was_unseen = term_s, node.id in inputs.unseen
+            timers.overdue_since = term_s
+            timers.was_unseen = node.id in inputs.unseen
         allowance_s = max(inputs.allowance_s, timers.allowance_s)
         return state if term_s >= timers.overdue_since + allowance_s else node.state
 
@@ -243,11 +245,13 @@ class LivenessMonitor:
         if state is NodeState.READY:
             timers.restarting_since = timers.silent_since = None
         elif state is NodeState.DISCONNECTED and timers.restarting_since is None:
-            timers.restarting_since, timers.silent_since = term_s, None
+            timers.restarting_since = term_s
+            timers.silent_since = None
         elif state is NodeState.DOWN and timers.silent_since is None:
             if node.state is NodeState.DOWN:
                 absence = node.absence or Absence()
-                timers.silent_since, is_held = term_s - absence.elapsed_s, absence.is_held
+                timers.silent_since = term_s - absence.elapsed_s
+                is_held = absence.is_held
             else:
                 timers.silent_since = self._missed_at(timers, term_s)
                 is_held = timers.was_unseen and timers.heartbeat_at <= 0

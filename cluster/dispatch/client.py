@@ -266,7 +266,8 @@ class SessionClient:
                 current = await self._pause(current)
                 continue
             manager = self._rng.choice(choice)
-            self._assigned_at, began_at = None, self._loop.time()
+            self._assigned_at = None
+            began_at = self._loop.time()
             lost = await self._session(manager, current.extra_s)
             if not self._has_assignment():
                 current.slowest_s = max(current.slowest_s, self._loop.time() - began_at)
@@ -312,7 +313,8 @@ class SessionClient:
         except ClusterError as error:
             lost = SessionLostError(str(error))
         else:
-            self._manager, self._channel = manager.node, channel
+            self._manager = manager.node
+            self._channel = channel
             self._sessions += 1
             try:
                 lost = await self._run_session(channel, extra_s)

@@ -136,7 +136,8 @@ class ClientSession:
         If they have changed, a heartbeat is sent immediately.
         """
         if (conditions, faults) != (self._conditions, self._faults):
-            self._conditions, self._faults = conditions, faults
+            self._conditions = conditions
+            self._faults = faults
             self._beat_now.set()
 
     async def _handshake(self, timeout_s: float) -> None:
@@ -192,7 +193,8 @@ class ClientSession:
     def _inform(self, info: ClusterInfo) -> None:
         if info.heartbeat_period_s != self._period_s:
             self._beat_now.set()
-        self._info, self._period_s = info, info.heartbeat_period_s
+        self._info = info
+        self._period_s = info.heartbeat_period_s
         self._context.informed(info)
 
     async def _send_heartbeats(self) -> None:

@@ -141,7 +141,8 @@ class ConnectionSlots:
         """Count a new connection from IP address `host` against the limit on TLS handshakes."""
         nodes = self._replica.snapshot().nodes
         if nodes is not self._nodes:
-            self._nodes, self._hosts = nodes, frozenset(n.address for n in nodes.values())
+            self._nodes = nodes
+            self._hosts = frozenset(n.address for n in nodes.values())
         is_member = host in self._hosts
         limit = self._member_handshakes if is_member else self._other_handshakes
         connection.acquire_slot(limit, host)

@@ -59,7 +59,9 @@ class Download:
         """
         self._on_layer = on_layer
         self._staging = Staging(directory, blobs)
-        self._blobs, self._stored, self._out = blobs, stored, directory / "out"
+        self._blobs = blobs
+        self._stored = stored
+        self._out = directory / "out"
         received = self._out / _BLOBS
         received.mkdir(parents=True)
         # skopeo skips a layer for which any file exists.

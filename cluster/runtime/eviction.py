@@ -70,7 +70,8 @@ class Pressure:
 
     def observe(self, free: int, total: int) -> None:
         """Record the current free and total bytes or inodes. A `total` of 0 means no limit."""
-        self._free, self._total = free, total
+        self._free = free
+        self._total = total
         self.is_low = free < min(self._low_max, total * LOW_SHARE)
         if not self.is_low:
             self._free_before.append(free)

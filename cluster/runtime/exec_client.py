@@ -107,7 +107,9 @@ class ExecProcess:
         self.pid = 0
         self.on_exit: Callable[[int, int], None] = lambda _read, _written: None
         """Receives the command's block I/O in bytes, when `wait` learns its exit code."""
-        self._streams, self._control, self._release = streams, control, release
+        self._streams = streams
+        self._control = control
+        self._release = release
         self._loop = asyncio.get_running_loop()
         self._answers = asyncio.StreamReader()
         self._written = asyncio.Queue[tuple[LogStream, bytes]]()

@@ -119,7 +119,8 @@ class HostTaskDriver:
         launch.sandbox = str(sandbox) if sandbox else ""
         launch.root = root
         launch.layer = "" if changes_root else str(directory / prepare.LAYER)
-        launch.hidden, launch.shared = self._hidden, self._shared
+        launch.hidden = self._hidden
+        launch.shared = self._shared
         launch.homes = _rootless_homes()
         launch.mounts = prepare.shim_mounts(prepare.load_mounts(directory))
         launch.files = prepare.shim_files(run_spec)

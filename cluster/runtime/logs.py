@@ -139,7 +139,9 @@ class LogReader:
         if following is None:
             return False
         self.close()
-        self._file, self._rest, self._is_complete = following, b"", False
+        self._file = following
+        self._rest = b""
+        self._is_complete = False
         return True
 
     def _is_current(self, file: BinaryIO) -> bool:

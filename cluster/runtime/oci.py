@@ -166,7 +166,8 @@ def to_exec_config(
     """
     launch = to_shim_config(config, run_spec)
     if spec.user:
-        launch.user, launch.groups = spec.user, run_spec.options.groups
+        launch.user = spec.user
+        launch.groups = run_spec.options.groups
         if "HOME" not in dict((*image.environment, *run_spec.environment)):
             launch.environment = tuple(it for it in launch.environment if it[0] != "HOME")
     launch.root = ""

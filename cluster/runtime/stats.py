@@ -119,7 +119,8 @@ class UsageReader:
 
     def _read(self, tasks: Sequence[str]) -> dict[str, TaskUsage]:
         if time.monotonic() > self._recent_until:
-            self._recent, self._tree = {}, ({}, {})
+            self._recent = {}
+            self._tree = ({}, {})
         found = {task: self._measure(task) for task in tasks if task not in self._recent}
         if not self._recent:
             self._recent_until = time.monotonic() + REUSE_S

@@ -247,7 +247,8 @@ class SnapshotDraft:
                 self._release_volume(change)
             case c.BeginMove() | c.AdvanceMove():
                 after = apply_move(self.snapshot(), change)
-                self._moves, self._volumes = after.moves, after.volumes
+                self._moves = after.moves
+                self._volumes = after.volumes
                 self._stale_copies = after.stale_copies
                 self._volume_versions = after.volume_versions
             case c.ForgetStaleCopy():

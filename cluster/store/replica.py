@@ -45,7 +45,8 @@ class Replica:
     def snapshot(self) -> Snapshot:
         """Return the cluster state as of the last command that this manager has applied."""
         if self._draft is not None:
-            self._snapshot, self._draft = self._draft.snapshot(), None
+            self._snapshot = self._draft.snapshot()
+            self._draft = None
         return self._snapshot
 
     @property
@@ -81,7 +82,8 @@ class Replica:
             CorruptStateError: If `data` is not a valid snapshot.
             NewerStateError: If its protocol level is too high for this release.
         """
-        self._snapshot, self._draft = decode_snapshot(data), None
+        self._snapshot = decode_snapshot(data)
+        self._draft = None
         self._wake()
 
     @contextmanager

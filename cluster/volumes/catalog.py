@@ -563,7 +563,8 @@ class Catalog:
             name: noted.get(name) or Volume(name, view.created_at(name), is_unknown=is_damaged)
             for name in found
         }
-        self._uses, self._is_damaged = kept.uses, is_damaged
+        self._uses = kept.uses
+        self._is_damaged = is_damaged
         self._expected = set(kept.expected).union(*map(self._with_data, kept.uses.values()))
         self._departed = kept.departed
         self.disks = kept.disks

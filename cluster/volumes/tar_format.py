@@ -58,7 +58,8 @@ def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]
 
     def text_file(name: str, content: bytes) -> bytes:
         info = tarfile.TarInfo(name)
-        info.size, info.mtime = len(content), json.loads(manifest.decode())["exported_at"]
+        info.size = len(content)
+        info.mtime = json.loads(manifest.decode())["exported_at"]
         return info.tobuf() + _padded(content)
 
     digest = hashlib.sha256()
@@ -82,7 +83,9 @@ def encode_member(
     """
     info = tarfile.TarInfo(_TOP + path)
     info.type = tarfile.LNKTYPE if record.hard_link else _TYPES[stat.S_IFMT(record.mode)]
-    info.mode, info.uid, info.gid = stat.S_IMODE(record.mode), record.uid, record.gid
+    info.mode = stat.S_IMODE(record.mode)
+    info.uid = record.uid
+    info.gid = record.gid
     info.linkname = _TOP + record.hard_link if record.hard_link else record.symlink
     headers = {
         _XATTR + quote(key.encode(*_UTF8)): bytes.fromhex(value).decode(*_UTF8)
@@ -99,7 +102,8 @@ def encode_member(
         info.name = "GNUSparseFile.0/file"  # for programs that do not support the format
         lines = "".join(f"{start}\n{end - start}\n" for start, end in spans)
         sparse_map = _padded(f"{len(spans) + 1}\n{lines}{record.size_bytes}\n0\n".encode())
-    info.size, info.pax_headers = len(sparse_map) + data_bytes, headers
+    info.size = len(sparse_map) + data_bytes
+    info.pax_headers = headers
     yield info.tobuf() + sparse_map
     for offset, length in _pieces(spans):
         yield _padded(os.pread(descriptor, length, offset).ljust(length, b"\0"))
@@ -117,9 +121,11 @@ class ArchiveReader:
     """
 
     def __init__(self, stream: IO[bytes], copy: Callable[[bytes], object] = len) -> None:
-        self._stream, self._copy = stream, copy
+        self._stream = stream
+        self._copy = copy
         self._digest = hashlib.sha256()
-        self._position, self._header_end = 0, MANIFEST_BYTES_MAX
+        self._position = 0
+        self._header_end = MANIFEST_BYTES_MAX
         try:
             self._archive = tarfile.TarFile(
                 fileobj=cast("IO[bytes]", self), tarinfo=_Header, encoding="utf-8"

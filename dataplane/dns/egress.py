@@ -51,7 +51,8 @@ class EgressGuard:
     def start_grants(self, marked: socket.socket) -> None:
         """Take ownership of the socket for grants, after the kernel's rules have been written."""
         self.close()
-        self._socket, self.history.is_full = marked, False
+        self._socket = marked
+        self.history.is_full = False
         self._grant_history()
 
     def restore(self, lookups: Lookups) -> None:

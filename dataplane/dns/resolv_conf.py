@@ -38,7 +38,8 @@ class ResolvConf:
             version = (found.st_ino, found.st_mtime_ns, found.st_size)
             if version != self._version:
                 text = self._path.read_text(errors="replace")
-                addresses, self._search = parse_upstreams(text), parse_search(text)
+                addresses = parse_upstreams(text)
+                self._search = parse_search(text)
                 self._upstreams = tuple((_with_index(address), PORT) for address in addresses)
                 self._options = parse_options(text)
                 self._version = version

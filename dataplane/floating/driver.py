@@ -112,7 +112,8 @@ class FloatingDriver:
         """
         if desired != self._desired or now - self._observed_at >= OBSERVE_S:
             self._observe(desired, node, now)
-            self._desired, self._observed_at = desired, now
+            self._desired = desired
+            self._observed_at = now
         for each in desired:
             if (candidacy := self._candidacies.get(each.address)) is not None:
                 try:

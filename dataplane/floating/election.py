@@ -182,7 +182,8 @@ class Election:
         """
         if now - self._stepped_at > STALL_S:
             self._note_stall(received, now)
-            received, self._offered_since = (), None
+            received = ()
+            self._offered_since = None
             self._note_answer(now)
         self._stepped_at = now
         for mac, packet in received:
@@ -196,8 +197,11 @@ class Election:
         elif self._unfit_since is None:
             self._unfit_since = now
         if not self.holds and self._may_take(fitness, now):
-            self.holds, self._renewed_at, self._lease_s = True, now - RENEW_S, LEASE_S
-            self._claimant, self._probed_at = None, -math.inf
+            self.holds = True
+            self._renewed_at = now - RENEW_S
+            self._lease_s = LEASE_S
+            self._claimant = None
+            self._probed_at = -math.inf
             self._announcements = [now + delay_s for delay_s in ANNOUNCE_AFTER_S]
         return self._hold(fitness, now) if self.holds else self._stand_by(fitness, now)
 
@@ -233,7 +237,8 @@ class Election:
             self._claimant = _Claimant(mac, since, now)
 
     def _note_answer(self, now: float) -> None:
-        self._answered_at, self._unanswered = now, 0
+        self._answered_at = now
+        self._unanswered = 0
         if self.holds:
             # Clients may have learned another MAC address. Correct them once its owner is silent.
             self._announcements = [now + SILENCE_S + delay_s for delay_s in ANNOUNCE_AFTER_S]
@@ -279,7 +284,9 @@ class Election:
             self._releasing_since = now
         role = Role.HOLDER if self._releasing_since is None else Role.RELEASING
         if self._must_yield(role, fitness, now):
-            self.holds, self._releasing_since, self._offered_since = False, None, None
+            self.holds = False
+            self._releasing_since = None
+            self._offered_since = None
             self._probes_needed = PROBES
             self._note_answer(now)
             return Actions(lease_s=0)
@@ -288,7 +295,8 @@ class Election:
         lease_s = SOLE_LEASE_S if is_sole else LEASE_S
         must_renew = lease_s != self._lease_s or now - self._renewed_at >= RENEW_S - _SLACK_S
         if must_renew:
-            self._lease_s, self._renewed_at = lease_s, now
+            self._lease_s = lease_s
+            self._renewed_at = now
         pending = [at for at in self._announcements if at > now + _SLACK_S]
         announce = pending != self._announcements
         self._announcements = pending or [now + REANNOUNCE_S]

@@ -112,7 +112,8 @@ class HaproxyController(SidecarController):
             in_namespace: Wraps the start of each HAProxy process.
         """
         super().__init__("HAProxy", directory / SOCKET, directory / LOG)
-        self._run_directory, self._directory = directory, directory / DIRECTORY
+        self._run_directory = directory
+        self._directory = directory / DIRECTORY
         self._in_namespace = in_namespace
         self._sites: tuple[Site, ...] = ()
         self._served: tuple[Site, ...] | None = None
@@ -216,7 +217,8 @@ class HaproxyController(SidecarController):
 
     def _set_admitted(self, admitted: dict[str, Admitted]) -> None:
         if admitted != self._admitted:
-            self._admitted, temporary = admitted, self._admitted_path.with_suffix(".new")
+            self._admitted = admitted
+            temporary = self._admitted_path.with_suffix(".new")
             with contextlib.suppress(OSError):  # a full disk must not delay a restriction
                 temporary.write_bytes(msgspec.json.encode(admitted))
                 temporary.replace(self._admitted_path)
@@ -248,7 +250,8 @@ class HaproxyController(SidecarController):
         )
 
     def _reconcile(self) -> bool:
-        sites, self._served = self._sites, None
+        sites = self._sites
+        self._served = None
         self._program = find_haproxy() if sites else None
         try:
             if self._program is not None:
@@ -328,7 +331,8 @@ class HaproxyController(SidecarController):
     def _count_failure(self, reason: str) -> None:
         logger.warning("HAProxy failed, restarting: reason=%r", reason)
         self._record_exit()
-        self._current, self._stats = None, replace(self._stats, failures=self._stats.failures + 1)
+        self._current = None
+        self._stats = replace(self._stats, failures=self._stats.failures + 1)
 
     def _run_collector(self, upstreams: Sequence[Upstream]) -> Channel:
         """Start, replace or update the collector, and return the handover channel."""

@@ -63,7 +63,9 @@ def run(listening: socket.socket, arguments: Sequence[str]) -> None:
 
 class _Collector:
     def __init__(self, version: str, fifo: int, channel: Sequence[int]) -> None:
-        self._version, self._fifo, self._channel = version, fifo, channel
+        self._version = version
+        self._fifo = fifo
+        self._channel = channel
         self._records = Records()
         self.is_stopping = False
 

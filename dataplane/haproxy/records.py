@@ -78,7 +78,9 @@ class Records:
             now_ns: Unix time. Line numbers start at it, so that cursors outlast a restart.
         """
         lines_max = min(SERVICE_LINES_MAX, LINES_MAX // max(1, sum(services.values())))
-        known, self._services, self._logged = self._services, {}, {}
+        known = self._services
+        self._services = {}
+        self._logged = {}
         for name, has_log in services.items():
             key = name.encode()
             service = self._services[key] = known.get(key) or _Service(now_ns)

@@ -53,7 +53,9 @@ class FlowReader:
     def __init__(
         self, plan: NodePlan, sandbox: Sandbox, lookups: Lookups, clock: Callable[[], float]
     ) -> None:
-        self._sandbox, self._lookups, self._clock = sandbox, lookups, clock
+        self._sandbox = sandbox
+        self._lookups = lookups
+        self._clock = clock
         attached = {it.network for it in sandbox.interfaces}
         self._networks = [it for it in plan.networks if it.id in attached]
         self._pairs = [it.dual_stack for it in self._networks if it.dual_stack]

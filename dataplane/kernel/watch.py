@@ -167,7 +167,8 @@ class DriftWatcher:
 
     def read_drift(self) -> Drift:
         """Consume the pending notifications, and return a summary of the external changes."""
-        drift, self._has_missed = Drift(is_routing=self._has_missed), False
+        drift = Drift(is_routing=self._has_missed)
+        self._has_missed = False
         for path, listener in self._readable():
             is_firewall = listener.proto == NETLINK_NETFILTER
             if not _has_change(listener, drift, path):

@@ -81,8 +81,10 @@ class Acceptor:
             relay: Sends the final response to rejected and redirected clients.
             scheduler: Queues new connections for their first read.
         """
-        self._connections, self._contexts = connections, contexts
-        self._connector, self._relay = connector, relay
+        self._connections = connections
+        self._contexts = contexts
+        self._connector = connector
+        self._relay = relay
         self._scheduler = scheduler
         self._buffer = bytearray(HEAD_BYTES_MAX)
 
@@ -133,7 +135,8 @@ class Acceptor:
             return
         if header.size_bytes:
             balancer.sock.recv(header.size_bytes)
-        balancer.proxied_addresses, balancer.state = header.ends, State.HELLO
+        balancer.proxied_addresses = header.ends
+        balancer.state = State.HELLO
         if header.ends:
             self._connections.charge(balancer, holder_of(header.ends.client))
         if header.ends and self._exceeds_address_limit(balancer):
@@ -276,7 +279,8 @@ class Acceptor:
         if target is None:
             self._refuse(client, Failure.UNKNOWN_NAME, UNRECOGNIZED_NAME)
             return
-        client.target, route = target, target.route
+        client.target = target
+        route = target.route
         client.server_name = hello.route
         if not client.is_admitted_by(route.access, self._connector.transparency):
             self._refuse(client, Failure.DENIED, ACCESS_DENIED)

@@ -98,7 +98,7 @@ class Connection:
         "tls",
     )  # fmt: skip
 
-    def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:
+    def __init__(self, sock: socket.socket, state: State, table: RouteTable) -> None:  # noqa: PLR0915
         """Take ownership of a socket.
 
         Args:
@@ -106,7 +106,10 @@ class Connection:
             state: Initial state.
             table: Routes of the port that the client connected to.
         """
-        self.sock, self.fd, self.state, self.table = sock, sock.fileno(), state, table
+        self.sock = sock
+        self.fd = sock.fileno()
+        self.state = state
+        self.table = table
         self.target: Target = table.unrouted
         self.tls: TlsStream | None = None
         self.server_name = ""
@@ -331,7 +334,8 @@ class Connections:
     def admitted(self, client: Connection) -> None:
         """Mark a client as past the handshake phase, and cancel its handshake timeout."""
         self.handshaking.discard(client)
-        client.state, client.due = State.WAITING, 0
+        client.state = State.WAITING
+        client.due = 0
 
     def close(self, connection: Connection) -> None:
         """Mark a connection as closed, along with the client or replica connection paired with it.
@@ -345,7 +349,9 @@ class Connections:
             self.handshaking.discard(one)
             self.clients.discard(one)
             self.held_bytes -= len(one.held or b"")
-            one.state, one.due, one.held = State.CLOSED, 0, None
+            one.state = State.CLOSED
+            one.due = 0
+            one.held = None
             one.rewriter = one.tls = None  # a stale timeout must not keep buffers alive
             del self._by_fd[one.fd]
             self.ignore(one)

@@ -37,7 +37,8 @@ class Connector:
 
     def __init__(self, connections: Connections, relay: Relay) -> None:
         """Initialize the connector. Connected pairs are passed to `relay`."""
-        self._connections, self._relay = connections, relay
+        self._connections = connections
+        self._relay = relay
         self.transparency: TproxyConfig | None = None
         """Selects the clients whose source address is preserved, or None for no clients."""
         self.handover: socket.socket | None = None
@@ -111,8 +112,10 @@ class Connector:
 
     def _add_peer(self, client: Connection, sock: socket.socket) -> Connection:
         replica = Connection(sock, State.CONNECTING, client.table)
-        replica.target, replica.holder = client.target, client.holder
-        replica.peer, client.peer = client, replica
+        replica.target = client.target
+        replica.holder = client.holder
+        replica.peer = client
+        client.peer = replica
         self._connections.add(replica)
         return replica
 

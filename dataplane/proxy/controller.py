@@ -164,7 +164,8 @@ class ProxyController(SidecarController):
         keys = {it.digest: it for it in credentials.values()}
         self._sender.set(ProxyConfig(served, keys, transparency, keeps_hostnames))
         is_needed = any(port.is_listening for port in ports)
-        self._is_served, self._configure_worker = False, None
+        self._is_served = False
+        self._configure_worker = None
         found = ProxyClient.find(self._directory) if keeps_hostnames or not is_needed else None
         if found is None:
             self._held = self._serve() if is_needed else frozenset()
@@ -213,7 +214,8 @@ class ProxyController(SidecarController):
                     listeners.popitem()[1].close()
                 if not missing(held := proxy.ports()):
                     break
-            self._is_served, self._configure_worker = True, None if keeps_hostnames else configure
+            self._is_served = True
+            self._configure_worker = None if keeps_hostnames else configure
             self.processes = self._workers.scale(proxy, self._configure_worker)
         if unavailable.keys() - self._unavailable:
             errors = {_name(port): error for port, error in unavailable.items()}

@@ -52,7 +52,10 @@ class _Flow:
     def __init__(
         self, port: int, client: _Client, local: bytes, backend: ProxyBackend, sock: socket.socket
     ) -> None:
-        self.port, self.client, self.backend, self.sock = port, client, backend, sock
+        self.port = port
+        self.client = client
+        self.backend = backend
+        self.sock = sock
         self.local = local
         """The packed address of the node that the client sends to."""
         self.source = [send_from(local)]
@@ -65,7 +68,8 @@ class UdpRelay:
     def __init__(self, flows_max: int, rotation: int) -> None:
         """Initialize a relay without ports. Each new `Target` gets `rotation`."""
         self._rotation = rotation
-        self._epoll, self._flows_max = select.epoll(), flows_max
+        self._epoll = select.epoll()
+        self._flows_max = flows_max
         self.transparency: TproxyConfig | None = None
         """Selects the clients whose source address is preserved, or None for no clients."""
         self._listeners: dict[int, socket.socket] = {}

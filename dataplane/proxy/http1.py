@@ -182,7 +182,8 @@ class RequestRewriter:
                 and closes.
         """
         if self._held:
-            data, self._held = self._held + data, b""
+            data = self._held + data
+            self._held = b""
         passed: list[bytes] = []
         at = steps = 0
         while at < len(data):
@@ -203,7 +204,9 @@ class RequestRewriter:
         A protocol upgrade request must be the first request on its replica connection, so it is
         held back until this is called.
         """
-        self.needs_connection, self._is_first, self.outdated_at = False, True, None
+        self.needs_connection = False
+        self._is_first = True
+        self.outdated_at = None
 
     def read_response(self, data: bytes) -> None:
         """Check the first bytes of a response for whether the replica accepted the upgrade."""
@@ -221,7 +224,8 @@ class RequestRewriter:
         otherwise `UNKNOWN_STATUS`.
         """
         if self._response:
-            data, self._response = memoryview(self._response + data[:RESPONSE_START_BYTES_MAX]), b""
+            data = memoryview(self._response + data[:RESPONSE_START_BYTES_MAX])
+            self._response = b""
         if status := _COMMON_STATUSES.get(data[:STATUS_BYTES].tobytes()):
             return status
         if found := _FINAL_STATUS.match(data, 0, RESPONSE_START_BYTES_MAX):
@@ -279,7 +283,8 @@ class RequestRewriter:
         if b"upgrade" in fields:
             self._status = b""
         self._expect_body(fields)
-        self._is_first, self._empty_lines = False, 0
+        self._is_first = False
+        self._empty_lines = 0
         self.requests += 1
         line_end = head.index(b"\n") + 1
         added = b'%b;host="%b"\r\nX-Forwarded-Host: %b\r\n' % (self._fields, host, host)

@@ -39,7 +39,8 @@ class TrailerGuard:
             size = min(len(self._preface), len(data))
             if data[:size] != self._preface[:size]:
                 return False
-            self._preface, data = self._preface[size:], data[size:]
+            self._preface = self._preface[size:]
+            data = data[size:]
         if self._held:
             data = self._held + data
         at, last_at = self._skipped_bytes, len(data) - _FRAME.size
@@ -50,5 +51,6 @@ class TrailerGuard:
                     return False
                 self._last_stream = stream & _STREAM_MASK
             at += _FRAME.size + (length_and_type >> 8)
-        self._held, self._skipped_bytes = bytes(data[at:]), max(0, at - len(data))
+        self._held = bytes(data[at:])
+        self._skipped_bytes = max(0, at - len(data))
         return True

@@ -77,8 +77,10 @@ class ProxyProcess:
             role: Connects the main process to its workers, or a worker to the main process.
             version: Code version to report to the daemon.
         """
-        self._control, self._proxy = ControlServer(listening, self._handle_request), proxy
-        self._role, self._version = role, version
+        self._control = ControlServer(listening, self._handle_request)
+        self._proxy = proxy
+        self._role = role
+        self._version = version
         self._config = Receiver(NO_CONFIG, decode_config)
         self._meter = LoadMeter(monotonic())
         self._check_at = 0.0

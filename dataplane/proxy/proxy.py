@@ -289,7 +289,8 @@ class Proxy:
         """
         tables = dict(self._tables)
         self._close(sorted(self.ports)[kept_max:])
-        self._tables, self._is_worker = tables, True
+        self._tables = tables
+        self._is_worker = True
 
     def close(self) -> None:
         """Close all connections and listening sockets."""

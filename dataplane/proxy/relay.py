@@ -67,7 +67,9 @@ class Relay:
             scheduler: Resumes clients whose input is only partly parsed.
             connect: Opens a new replica connection for a client.
         """
-        self._connections, self._scheduler, self._connect = connections, scheduler, connect
+        self._connections = connections
+        self._scheduler = scheduler
+        self._connect = connect
         self._buffer = memoryview(bytearray(BUFFER_BYTES))
 
     def join(self, client: Connection, replica: Connection) -> None:
@@ -149,7 +151,8 @@ class Relay:
             if not size:
                 self._end(connection, peer)
                 return
-        connection.active_at, data = self._connections.now, self._buffer[:size]
+        connection.active_at = self._connections.now
+        data = self._buffer[:size]
         if peer.asked_at and peer.rewriter is not None:
             status = peer.rewriter.read_status_untrusted(data)
             if status is not None:

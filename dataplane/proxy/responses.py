@@ -52,7 +52,8 @@ class PlainRequest:
         line, host = _REQUEST_LINE.match(head), _HOST.search(head)
         if line is None or host is None:
             raise MalformedRequestError("HTTP request has no valid request line or Host header")
-        self._is_get, self._path = line[1] in (b"GET", b"HEAD"), line[2]
+        self._is_get = line[1] in (b"GET", b"HEAD")
+        self._path = line[2]
         self.name = host[1].decode().lower().removesuffix(".")
         is_challenge = line[2].startswith(CHALLENGE_PATH.encode())
         self.token = line[2][len(CHALLENGE_PATH) :].decode() if is_challenge else ""

@@ -129,7 +129,9 @@ class RouteTable:
     def apply(self, port: ProxyPort) -> None:
         """Replace the routes with those of `port`. Routes that remain keep their counters."""
         self.applied = port
-        self.port, routes, self.balancers = port.port, port.routes, port.balancers
+        self.port = port.port
+        routes = port.routes
+        self.balancers = port.balancers
         self.key_authorizations = {
             proof.partition(".")[0]: proof for proof in port.key_authorizations
         }

@@ -60,7 +60,8 @@ class TlsStream:
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         self._sock = sock
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._unsent = b""
         """Ciphertext that did not fit the socket's send buffer."""
@@ -215,7 +216,8 @@ class TlsContexts:
     def rotate(self, now: float) -> None:
         """Replace all contexts, and so their ticket keys, if that is due. `now` is monotonic."""
         if self._rotate_at <= now:
-            self._made, self._rotate_at = {}, now + TICKET_KEY_S
+            self._made = {}
+            self._rotate_at = now + TICKET_KEY_S
 
     def discard(self, context: ssl.SSLContext) -> None:
         """Stop using a context for new connections."""

@@ -49,7 +49,9 @@ class SidecarController(ABC):
             socket_path: Path of the sidecar's control socket.
             log_path: Path of the sidecar's log file.
         """
-        self._name, self._socket_path, self._log_path = name, socket_path, log_path
+        self._name = name
+        self._socket_path = socket_path
+        self._log_path = log_path
         # A cancelled call keeps running in its thread, so the next call must wait for it.
         self._lock = threading.Lock()
         self._wake = asyncio.Event()
@@ -117,7 +119,8 @@ class SidecarController(ABC):
             self._retry_s = min(2 * self._retry_s, RETRY_S_MAX) if self._last_error else RETRY_S
             self._last_error = str(error)
         else:
-            self._retry_s, self._last_error = RETRY_S, ""
+            self._retry_s = RETRY_S
+            self._last_error = ""
 
     async def _execute(self, step: Callable[[], bool]) -> None:
         """Run `step` in a worker thread, after any earlier step has finished."""

@@ -61,7 +61,8 @@ class ControlServer:
             handler: Called for each request.
         """
         listening.setblocking(False)
-        self._listening, self._handler = listening, handler
+        self._listening = listening
+        self._handler = handler
         # Unlike the path, this descriptor remains usable after privileges are dropped.
         self._socket_file = os.open(listening.getsockname(), os.O_PATH)
         self._connections: dict[int, socket.socket] = {}

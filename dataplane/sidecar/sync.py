@@ -51,7 +51,8 @@ class Sender(Generic[_T]):
 
         `rng` generates the revisions, which must differ from those of earlier daemons.
         """
-        self._encode, self._rng = encode, rng
+        self._encode = encode
+        self._rng = rng
         self._empty = self._value = empty
         self._update = Update()
 
@@ -59,7 +60,8 @@ class Sender(Generic[_T]):
         """Make `value` the configuration that `send` delivers, and forget the previous one."""
         revision = self._rng.randbytes(_REVISION_BYTES).hex()
         changes = json.dumps(self._encode(self._value, value))
-        self._update, self._value = Update(self._update.revision, revision, changes), value
+        self._update = Update(self._update.revision, revision, changes)
+        self._value = value
 
     def send(self, request: Callable[[Update], _R]) -> _R:
         """Bring one process up to date with one or two requests, and return its last reply."""
@@ -74,8 +76,10 @@ class Receiver(Generic[_T]):
 
     def __init__(self, empty: _T, decode: Callable[[_T, Any], _T]) -> None:
         """Start with `empty`. `decode(old, changes)` returns the new value, as a copy."""
-        self._empty, self._decode = empty, decode
-        self._revision, self._value = "", empty
+        self._empty = empty
+        self._decode = decode
+        self._revision = ""
+        self._value = empty
 
     def receive(self, update: Update, apply: Callable[[_T], None]) -> bool:
         """Call `apply` with the complete new value. Return False if this process is out of sync.

@@ -61,7 +61,8 @@ class CookieGenerator:
         self._mac_key = _labeled(b"mac1----", peer)
         self._cookie_key = _labeled(b"cookie--", peer)
         self._sent_mac = b""
-        self._cookie, self._cookie_until = b"", 0.0
+        self._cookie = b""
+        self._cookie_until = 0.0
 
     def put_macs(self, message: bytes, now: float) -> bytes:
         """Return a handshake message with mac1 and mac2 appended.
@@ -93,7 +94,8 @@ class CookieGenerator:
             )
         except InvalidTag as error:
             raise MalformedMessageError("cookie reply failed authentication") from error
-        self._cookie, self._cookie_until = cookie, now + COOKIE_S
+        self._cookie = cookie
+        self._cookie_until = now + COOKIE_S
         self._sent_mac = b""  # accept only one reply per message
 
 
@@ -105,7 +107,8 @@ class CookieChecker:
         self._random_bytes = random_bytes
         self._mac_key = _labeled(b"mac1----", public)
         self._cookie_key = _labeled(b"cookie--", public)
-        self._secret, self._secret_until = b"", 0.0
+        self._secret = b""
+        self._secret_until = 0.0
 
     def has_valid_mac1(self, message: bytes) -> bool:
         """Return whether mac1 is valid, proving that the sender knows this node's public key."""
@@ -140,7 +143,8 @@ class CookieChecker:
 
     def _cookie_of(self, source: Address, now: float) -> bytes:
         if now >= self._secret_until:
-            self._secret, self._secret_until = self._random_bytes(32), now + COOKIE_S
+            self._secret = self._random_bytes(32)
+            self._secret_until = now + COOKIE_S
         host, port = source
         return _mac(self._secret, f"{host}:{port}".encode())
 
@@ -170,7 +174,9 @@ class HandshakeLimiter:
             has_cookie: Whether the initiation has a valid mac2.
         """
         if now >= self._until:
-            self._until, self._answered, self._cookies = now + 1.0, 0, 0
+            self._until = now + 1.0
+            self._answered = 0
+            self._cookies = 0
             self._replies.clear()
         holder = (source[0], has_cookie)
         if self._replies[holder] >= SOURCE_REPLIES_PER_S_MAX:

@@ -96,7 +96,8 @@ class _State:
     __slots__ = ("_chain", "_hash")
 
     def __init__(self, chain: bytes, transcript: bytes) -> None:
-        self._chain, self._hash = chain, transcript
+        self._chain = chain
+        self._hash = transcript
 
     @classmethod
     def start(cls, responder: bytes) -> _State:
@@ -165,7 +166,8 @@ class Initiation:
             MalformedMessageError: If `responder` is not a valid public key.
         """
         self.index = index
-        self._identity, self._ephemeral = identity, Identity(ephemeral)
+        self._identity = identity
+        self._ephemeral = Identity(ephemeral)
         state = _State.start(responder)
         state.mix_ephemeral(self._ephemeral.public)
         key = state.mix_and_encrypt(self._ephemeral.shared_secret(responder), identity.public)

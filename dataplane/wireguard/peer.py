@@ -148,7 +148,8 @@ class Peer:
         self._latest_stamp = b""
         self._stamp_taken_at = -inf
         self._handshake_at: float | None = None
-        self._received_bytes, self._sent_bytes = 0, 0
+        self._received_bytes = 0
+        self._sent_bytes = 0
 
     def configure(self, desired: WireGuardPeer, now: float) -> None:
         """Apply the peer's configuration. A change starts a handshake if the endpoint is known.
@@ -174,7 +175,9 @@ class Peer:
         self._end_initiation()
         for session in (*self._previous, self._current, self._next):
             self._delete_session(session)
-        self._previous, self._current, self._next = [], None, None
+        self._previous = []
+        self._current = None
+        self._next = None
         self._drop_queue()
 
     def state(self, now: float) -> PeerState:
@@ -249,7 +252,8 @@ class Peer:
             raise ReplayError("peer sends handshake initiations too frequently")
         index = self._shared.new_index()
         message, keys = respond(received, index=index, ephemeral=self._shared.random_bytes(32))
-        self._latest_stamp, self._stamp_taken_at = received.stamp, now
+        self._latest_stamp = received.stamp
+        self._stamp_taken_at = now
         self._address = source
         self.timers.received(now)
         self._delete_session(self._next)
@@ -357,7 +361,8 @@ class Peer:
         self._previous = [it for it in others[-PREVIOUS_MAX:] if it.is_usable(now)]
         for discarded in set(others).difference(self._previous):
             self._delete_session(discarded)
-        self._current, self._next = session, None
+        self._current = session
+        self._next = None
         self._handshake_at = now
 
     def _delete_session(self, session: Session | None) -> None:

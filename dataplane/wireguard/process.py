@@ -74,7 +74,8 @@ class WireGuardProcess:
         """
         self._device = device
         self._control = ControlServer(listening, self._handle_request)
-        self._tunnel, self._udp = tunnel, udp
+        self._tunnel = tunnel
+        self._udp = udp
         self._check_at = 0.0
         self._is_stopping = False
         self._refused = 0

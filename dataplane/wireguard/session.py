@@ -54,8 +54,10 @@ class Session:
             now: Current time in monotonic seconds.
             is_initiator: Whether this node initiated the handshake, and so initiates the rekeying.
         """
-        self.index, self._remote = index, keys.remote_index
-        self.created_at, self.is_initiator = now, is_initiator
+        self.index = index
+        self._remote = keys.remote_index
+        self.created_at = now
+        self.is_initiator = is_initiator
         self.sent = 0
         self._accept = ReplayGuard().accept
         self._encrypt = ChaCha20Poly1305(keys.send).encrypt

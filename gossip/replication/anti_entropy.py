@@ -82,11 +82,17 @@ class Syncer:
         outbox: Outbox,
         handshakes: Handshakes,
     ) -> None:
-        self._core, self._config, self._timers, self._rng = core, core.config, core.timers, core.rng
+        self._core = core
+        self._config = core.config
+        self._timers = core.timers
+        self._rng = core.rng
         self._slack_s = core.config.probe_interval_s / 2
         """How far a round may be moved from its due time to share a packet with a probe."""
-        self._scopes, self._digests, self._transfer = scopes, digests, transfer
-        self._outbox, self._handshakes = outbox, handshakes
+        self._scopes = scopes
+        self._digests = digests
+        self._transfer = transfer
+        self._outbox = outbox
+        self._handshakes = handshakes
         self._schedules: dict[str, _Schedule] = {}
         self._repeats = TokenBucket(rate=_REPEATS_PER_S, burst=_REPEATS_BURST)
         self._snapshot_budgets = TokenBuckets(rate=1 / _SNAPSHOT_INTERVAL_S, burst=_SNAPSHOT_BURST)

@@ -73,7 +73,8 @@ class Digests:
     """Computes the summaries that nodes compare to find missing records, and the replies."""
 
     def __init__(self, core: Core, scopes: Scopes) -> None:
-        self._core, self._scopes = core, scopes
+        self._core = core
+        self._scopes = scopes
         self._hashes: dict[str, _Hashes] = {}
 
     def entry(self, scope: str, owner: str) -> DigestEntry | None:

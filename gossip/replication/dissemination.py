@@ -30,7 +30,10 @@ class Disseminator:
     """Broadcasts the queued updates of each scope to the members attached to it."""
 
     def __init__(self, core: Core, scopes: Scopes, queues: Queues, outbox: Outbox) -> None:
-        self._core, self._config, self._scopes, self._queues = core, core.config, scopes, queues
+        self._core = core
+        self._config = core.config
+        self._scopes = scopes
+        self._queues = queues
         self._outbox = outbox
         self._due: dict[str, tuple[float, int]] = {}
         self._step: dict[str, int] = {}

@@ -48,7 +48,10 @@ class Transfer:
     """Sends missing records to peers that anti-entropy found to be behind."""
 
     def __init__(self, core: Core, scopes: Scopes, digests: Digests, outbox: Outbox) -> None:
-        self._core, self._scopes, self._digests, self._outbox = core, scopes, digests, outbox
+        self._core = core
+        self._scopes = scopes
+        self._digests = digests
+        self._outbox = outbox
         self._streaming: dict[str, float] = {}
         self._no_stream: dict[str, float] = {}
         self._pushed = TokenBuckets(rate=_STREAMS_PER_S, burst=_STREAMS_BURST)

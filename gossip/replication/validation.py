@@ -46,8 +46,11 @@ class Validator:
         disseminator: Disseminator,
         sync: Syncer,
     ) -> None:
-        self._core, self._signatures, self._scopes = core, signatures, scopes
-        self._disseminator, self._sync = disseminator, sync
+        self._core = core
+        self._signatures = signatures
+        self._scopes = scopes
+        self._disseminator = disseminator
+        self._sync = sync
         self._due: set[str] = set()
         self._signed_at: dict[str, float] = {}
 

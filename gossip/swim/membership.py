@@ -74,7 +74,9 @@ class Membership:
         )
         self.handshakes = Handshakes(core, outbox, self._on_verified)
         self.handshakes.send_via_relays = self.prober.send_via_relays
-        self._core, self._scopes, self._disseminator = core, scopes, disseminator
+        self._core = core
+        self._scopes = scopes
+        self._disseminator = disseminator
         self._on_return = on_return
         self._reports = TokenBuckets(rate=_SUSPECT_REPORTS_PER_S, burst=_SUSPECT_REPORTS_BURST)
         self._seen: OrderedDict[Suspect, None] = OrderedDict()
@@ -135,7 +137,8 @@ class Membership:
                     self._core.events.append(IdentityConflict(member.node_id))
             member.previous_incarnation = member.incarnation
             member.notes.forget_received()
-        member.incarnation, member.data_address = hello.incarnation, hello.data_address
+        member.incarnation = hello.incarnation
+        member.data_address = hello.data_address
         member.retry_s = member.retry_at = 0.0
         self.suspicions.clear(member.node_id)
         if is_new_incarnation or member.state is not MemberState.ALIVE:

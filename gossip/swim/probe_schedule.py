@@ -56,7 +56,8 @@ class ProbeSchedule:
         """
         core = self._core
         if self._members_version != core.members.version:
-            self._ring, self._members_version = sorted(core.members.live()), core.members.version
+            self._ring = sorted(core.members.live())
+            self._members_version = core.members.version
             self._probed_at = {it: self._probed_at.get(it, -math.inf) for it in self._ring}
         if not self._ring:
             return None

@@ -97,8 +97,12 @@ class Prober:
         """Whether pings are ignored, because this node has left the cluster."""
         self._score = 0
         """The part of `health` that is due to failed probes and to suspicions of this node."""
-        self._core, self._outbox, self._suspicions = core, outbox, suspicions
-        self._reachability, self._on_answer, self._on_failure = reachability, on_answer, on_failure
+        self._core = core
+        self._outbox = outbox
+        self._suspicions = suspicions
+        self._reachability = reachability
+        self._on_answer = on_answer
+        self._on_failure = on_failure
         self._worsened_at = -1e9
         self._probe: _Probe | None = None
         self._pending: OrderedDict[int, _Probe] = OrderedDict()
@@ -307,7 +311,8 @@ class Prober:
 
     def _next_target(self, now: float) -> Member | None:
         """Return the member whose probe is to be repeated, or else the scheduled one."""
-        repeated, self._repeated = self._core.members.get(self._repeated), ""
+        repeated = self._core.members.get(self._repeated)
+        self._repeated = ""
         if repeated is not None and repeated.is_live:
             return repeated
         node_id = self._schedule.target(now=now, skips_intervals=self.health > 0)
@@ -404,7 +409,8 @@ class Reachability:
     __slots__ = ("_config", "_on_change", "_relayed", "_round_trips")
 
     def __init__(self, *, config: GossipConfig, on_change: Callable[[str, bool], None]) -> None:
-        self._config, self._on_change = config, on_change
+        self._config = config
+        self._on_change = on_change
         self._round_trips: dict[str, float] = {}
         self._relayed: dict[str, int] = {}
 

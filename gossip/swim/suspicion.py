@@ -88,7 +88,8 @@ class Suspicions:
     """The suspicion timers of all members that this node currently suspects."""
 
     def __init__(self, core: Core, on_death: Callable[[str, float], None]) -> None:
-        self._core, self._on_death = core, on_death
+        self._core = core
+        self._on_death = on_death
         self._held: dict[str, Suspicion] = {}
         self.isolation = Isolation(core.config.isolated_after_s)
 

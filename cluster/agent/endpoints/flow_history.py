@@ -31,8 +31,10 @@ class FlowHistory:
         lookups: Callable[[str], Awaitable[Lookups]],
         clock: Callable[[], float],
     ) -> None:
-        self._directory, self._node = run_directory / NETNS_DIRECTORY, node
-        self._lookups, self._clock = lookups, clock
+        self._directory = run_directory / NETNS_DIRECTORY
+        self._node = node
+        self._lookups = lookups
+        self._clock = clock
         self._plan = NodePlan()
         self._ended: dict[str, SandboxFlows] = {}
         self._reading = asyncio.Lock()

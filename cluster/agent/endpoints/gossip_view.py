@@ -381,7 +381,8 @@ class RecordReader:
             read = _Read(raw.value, None) if is_marker else self._verified(pending.scope, raw)
         except MalformedRecordError:
             read = _Read(raw.value, RejectReason.MALFORMED)
-        cache.read[raw.owner, raw.key], cache.source = read, None
+        cache.read[raw.owner, raw.key] = read
+        cache.source = None
 
     def reading(self, gossip_view: GossipView, scopes: Collection[str]) -> DecodedRecords:
         """Return the verified gossip records that other nodes publish in the given networks.

@@ -65,7 +65,8 @@ class PathMonitor:
         """Set the paths to probe. New ones have the next turn."""
         if paths != self._paths:
             kept = [it for it in self._turns if it in paths]
-            self._turns, self._paths = deque(sorted(paths - self._paths) + kept), paths
+            self._turns = deque(sorted(paths - self._paths) + kept)
+            self._paths = paths
             self._streaks = {it: count for it, count in self._streaks.items() if it in paths}
             live = self._reading().live
             self._remembered |= {it: MEMORY_ROUNDS for it in self.broken - paths if it.node in live}

@@ -52,7 +52,9 @@ class StartGate:
         self, assignment: Assignment, info: ClusterInfo, phases: Mapping[TaskId, Phase]
     ) -> None:
         """Set the node's local state."""
-        self._assignment, self._info, self._phases = assignment, info, phases
+        self._assignment = assignment
+        self._info = info
+        self._phases = phases
         loop = asyncio.get_running_loop()
         for ends_at in self._stack_start.update(assignment, loop.time()):
             loop.call_at(ends_at + _TIMER_SLACK_S, self._on_timer)

@@ -76,7 +76,8 @@ class ContainerRunner(TaskRunner):
 
     async def cancel_restarts(self) -> None:
         """Keep the restart policy from applying until the user starts the container again."""
-        self._is_exit_final, self._is_restart_requested = True, False
+        self._is_exit_final = True
+        self._is_restart_requested = False
         async with self._launching:
             await self._context.runtime.retire(self.local.task.id)
         self.wake()
@@ -95,7 +96,8 @@ class ContainerRunner(TaskRunner):
         local = self.local
         run = local.status.run
         async with self._launching:
-            self._is_exit_final, self._is_restart_requested = False, True
+            self._is_exit_final = False
+            self._is_restart_requested = True
             self._cancel_wait()
         await self._context.runtime.stop(local.task.id, signal=signal, grace_s=grace_s)
         self.wake()

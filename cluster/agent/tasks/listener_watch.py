@@ -124,7 +124,8 @@ class ListenerWatch:
             opened = tuple(sorted({*history.opened, *sockets}))
             local.history = structs.replace(history, opened=opened)
         closed = closed_ports(local, declared, sockets.keys())
-        watch.sockets, watch.misses = tuple(sockets.values()), watch.misses + 1 if closed else 0
+        watch.sockets = tuple(sockets.values())
+        watch.misses = watch.misses + 1 if closed else 0
         if watch.misses >= MISSES:
             local.status = replace(status, message=NOT_LISTENING + closed)
         elif is_not_listening(status) and not closed:

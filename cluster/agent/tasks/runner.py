@@ -401,7 +401,8 @@ class TaskRunner:
                 local.is_launching = False
         probe = self._probe()
         local.health = HealthReport(Health.NONE if probe is None else Health.STARTING)
-        local.is_started, local.exit = True, None
+        local.is_started = True
+        local.exit = None
         # After a reboot, a prepared task is drained if it seems to run until the runtime answers.
         local.is_draining = local.is_drained = False
         local.status = replace(local.status, pid=pid)

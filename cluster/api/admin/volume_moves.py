@@ -245,7 +245,8 @@ class _Mover:
     ) -> None:
         self._backend = backend
         self._name = name
-        self._source, self._target = NodeApi(backend, source), NodeApi(backend, target)
+        self._source = NodeApi(backend, source)
+        self._target = NodeApi(backend, target)
         self._write = write
         move = VolumeMove(new_id(backend.rng), (name,), source.id, target.id, self._target.name)
         self._lease = MoveLease(backend, move)

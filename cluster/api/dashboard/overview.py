@@ -73,12 +73,14 @@ class ClusterView:
         backend = self._backend
         replica, agent = backend.snapshot(), backend.agent()
         if replica.index or agent is None:
-            self.snapshot, self._inputs = replica, None
+            self.snapshot = replica
+            self._inputs = None
         else:
             view = agent.view()
             inputs = (view.info, agent.local_tasks().with_guests, list(view.endpoints()))
             if inputs != self._inputs:
-                self.snapshot, self._inputs = worker_snapshot(*inputs), inputs
+                self.snapshot = worker_snapshot(*inputs)
+                self._inputs = inputs
         self._seen = observe(backend, self.snapshot)
         self.lost = lost_nodes(self.snapshot, self._seen.silent)
 
@@ -209,7 +211,8 @@ class _Model:
         """
         reports, loads = self.collector.reports, self._measured.get("loads")
         if loads is None or reports.keys() != loads.keys() or now >= self._measured_at + PERIOD_S:
-            self._measured, self._measured_at = measured_tables(reports, self._known.snapshot), now
+            self._measured = measured_tables(reports, self._known.snapshot)
+            self._measured_at = now
         return self._measured
 
     def _source(self, now: float) -> Source:

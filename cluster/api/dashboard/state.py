@@ -265,7 +265,8 @@ class ServiceRows:
         if entries != self._entries:
             self._entries = entries
             self.services = {key: e.service for key, e in entries.items() if e.service}
-            self.tasks, self.failures = {}, {}
+            self.tasks = {}
+            self.failures = {}
             for entry in entries.values():
                 self.tasks |= entry.tasks
                 self.failures |= entry.failures

@@ -111,14 +111,16 @@ async def start(backend: LocalNode, request: web.Request) -> web.StreamResponse:
         if is_detached:
             raise InvalidArgumentError(message) from error
         return await send_error_output(request, f"{message}\r\n", is_raw=options.spec.has_tty)
-    instance.program, instance.pid = program, program.pid
+    instance.program = program
+    instance.pid = program.pid
     try:
         rows, columns = max(options.size, read_console_size(body))
         if rows and columns:
             program.resize(rows, columns)
 
         async def wait_for_exit() -> None:
-            instance.code, instance.program = await program.wait(), None
+            instance.code = await program.wait()
+            instance.program = None
 
         if is_detached:
             response = await _run_detached(request, program)

@@ -116,7 +116,8 @@ class _OutputGracePeriod:
             self._was_slow |= is_slow
 
     async def wait_until_expired(self) -> None:
-        self._written_bytes, self._was_slow = 0, True
+        self._written_bytes = 0
+        self._was_slow = True
         while self._was_slow and self._written_bytes < LAST_OUTPUT_BYTES_MAX:
             self._was_slow = False
             for _ in range(_GRACE_STEPS):

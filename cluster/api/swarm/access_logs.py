@@ -196,7 +196,8 @@ class _Merger:
             await wait_while_starting(self._backend)
 
     async def _read_round(self, nodes: Iterable[Node]) -> None:
-        self._entries, self._errors = [], {}
+        self._entries = []
+        self._errors = {}
         unavailable = unavailable_nodes(self._backend)
         async with TaskGroup() as group:
             for node in (it for it in nodes if it.description.has_haproxy):

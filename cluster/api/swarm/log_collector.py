@@ -143,11 +143,13 @@ class _Cursor:
         """Move past a received line, and return whether it is new."""
         if self.options.tail is not None or line.written_at_ns > self.options.since_ns:
             self.start_at(line.written_at_ns)
-            self.seen, self.skipped = 0, None
+            self.seen = 0
+            self.skipped = None
         if line.written_at_ns != self.options.since_ns:
             return True
         if self.skipped is None:
-            self.seen, self.last_data = self.seen + 1, line.data
+            self.seen = self.seen + 1
+            self.last_data = line.data
             return True
         self.skipped += 1
         # A tail can start among lines with equal timestamps, so the count is only a lower bound.

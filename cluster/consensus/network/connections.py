@@ -305,7 +305,8 @@ class IncomingConnection(asyncio.Protocol):
         if isinstance(reply, Refused):
             transport.close()
         else:
-            self.epoch, self.address = message.epoch, (message.host, message.port)
+            self.epoch = message.epoch
+            self.address = (message.host, message.port)
             self._is_established = True
 
     def _stop_timer(self) -> None:

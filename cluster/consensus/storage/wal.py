@@ -131,7 +131,8 @@ class _Replay:
                     )
                 del entries[index - entries[0][1] :]
             case _Vote(term=term, voted_for=voted_for):
-                self.term, self.voted_for = term, voted_for
+                self.term = term
+                self.voted_for = voted_for
             case _Commit(index=index):
                 self.commit_index = index
 
@@ -155,7 +156,8 @@ class Wal:
             )
         self.identity = msgspec.structs.replace(replay.identity, boots=replay.identity.boots + 1)
         self.entries = replay.entries
-        self.term, self.voted_for = replay.term, replay.voted_for
+        self.term = replay.term
+        self.voted_for = replay.voted_for
         self.commit_index = replay.commit_index
         self.entry_bytes = sum(len(content) for content, _, _ in self.entries)
         """Total size of the retained entries."""
@@ -256,7 +258,8 @@ class Wal:
 
     def save_vote(self, term: int, voted_for: str | None) -> None:
         """Set the current term and vote, and sync them to disk before returning."""
-        self.term, self.voted_for = term, voted_for
+        self.term = term
+        self.voted_for = voted_for
         self._records.append(_Vote(term, voted_for))
         self.sync()
 

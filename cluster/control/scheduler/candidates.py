@@ -148,7 +148,8 @@ class Candidate:
         The first call copies the record, because the original is cached for later scheduler runs.
         """
         if not self.owns_load:
-            self.load, self.owns_load = self.load.copy(), True
+            self.load = self.load.copy()
+            self.owns_load = True
         return self.load
 
     def free_units(self, task: Task) -> tuple[GenericResource, ...] | None:
@@ -226,7 +227,8 @@ class Candidates:
         candidate = self.of(old.node)
         load = candidate.own_load()
         load.release(old)
-        candidate.excludes_predecessor, count = True, load.active_total
+        candidate.excludes_predecessor = True
+        count = load.active_total
         try:
             yield
         finally:

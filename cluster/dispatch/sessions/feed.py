@@ -106,5 +106,6 @@ class NodeFeed:
             if changes is None:
                 return None
             pages = assignment_diff.diff_pages(self._sequence, sequence, changes)
-        self._assignment, self._sequence = assignment, sequence
+        self._assignment = assignment
+        self._sequence = sequence
         return pages

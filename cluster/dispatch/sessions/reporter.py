@@ -113,7 +113,9 @@ class LivenessReporter:
             else:
                 if self.is_isolated:
                     logger.info("contact with the leader restored")
-                contact_at, before, self.is_isolated = loop.time(), self._raft(), False
+                contact_at = loop.time()
+                before = self._raft()
+                self.is_isolated = False
             await asyncio.sleep(REPORT_INTERVAL_S_MIN)
             await wait_for_event(self._is_due, REPORT_INTERVAL_S)
 

@@ -111,7 +111,8 @@ class _Reader:
         self._space = space
         self._program = program
         self._size_bytes_max = size_bytes_max
-        self._in, self._out = staging.directory / "in", staging.directory / "out"
+        self._in = staging.directory / "in"
+        self._out = staging.directory / "out"
         self.names: dict[str, list[Reference]] = {}
         """The names of each staged image, by image ID."""
         self.layers: dict[str, str] = {}

@@ -98,8 +98,11 @@ class AcmeCertificates:
             storage: Probes the file systems of the CA certificates that the environment names.
         """
         self._storage = storage
-        self._replica, self._proposer, self._clock = replica, proposer, clock
-        self._probe, self._has_record = probe or self._answers, has_record
+        self._replica = replica
+        self._proposer = proposer
+        self._clock = clock
+        self._probe = probe or self._answers
+        self._has_record = has_record
         self._group = TaskGroup()
         self._hook = DnsHook(dns_hook, self._group)
         self._client: AcmeClient | None = None

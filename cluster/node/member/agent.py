@@ -157,9 +157,12 @@ class Agent:
         """
         self._daemon_started_at = daemon_started_at
         self._config = config
-        self._volumes, self._events, self._barrier = volumes, events, FaultBarrier("events")
+        self._volumes = volumes
+        self._events = events
+        self._barrier = FaultBarrier("events")
         self._record = record
-        self.board, self._fault_timer = board, FaultTimer()
+        self.board = board
+        self._fault_timer = FaultTimer()
         self.managers = ManagerConnections(peers, record, self._gossip_member, system.rng)
         self._needs_registration = asyncio.Event()
         """Set when the node's description has changed since it last registered."""

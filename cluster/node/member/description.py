@@ -132,7 +132,8 @@ class Describer:
     def __init__(
         self, describe: Callable[[], NodeDescription], system: HostSystem, driver: Driver
     ) -> None:
-        self._describe, self._system = describe, system
+        self._describe = describe
+        self._system = system
         self._driver = driver
         self._reported: NodeDescription | None = None
         self._listening: tuple[ListeningPort, ...] = ()

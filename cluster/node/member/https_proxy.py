@@ -164,7 +164,8 @@ class HttpsProxy:
             limits: The range for the number of the proxy's processes.
             https: Returns the cluster's current routes, which name the service of each hostname.
         """
-        self._node, self._https = node_namespace, https
+        self._node = node_namespace
+        self._https = https
         self._controller = ProxyController(
             run_root, partial(run_in_namespace, node_namespace), limits
         )
@@ -207,7 +208,8 @@ class HttpsProxy:
                 handover=self.haproxy.handover,
             )
             ends = self._memo.each("", expiry, found)
-            self._ports, self._expiries = routes.ports, expiries(routes.ports, ends)
+            self._ports = routes.ports
+            self._expiries = expiries(routes.ports, ends)
         return held
 
     async def run(self, board: FaultBoard, clock: Callable[[], float]) -> None:
@@ -249,7 +251,9 @@ class HttpsProxy:
         while True:
             await asyncio.sleep(errors.poll_s)
             before = self._routes
-            self._routes, routed = await self.routes(), await self.haproxy.traffic()
+            routes = await self.routes()
+            routed = await self.haproxy.traffic()
+            self._routes = routes
             self.traffic = service_traffic(self._https(), self._routes, routed)
             now = asyncio.get_running_loop().time()
             faults = errors.observe(self.traffic, now)

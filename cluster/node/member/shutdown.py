@@ -121,7 +121,8 @@ class ShutdownCoordinator:
         hook_handover_s = agent.floating.hook_handover_s
         if not self._state.has_begun:
             logger.info("preparing for shutdown")
-            self._state.has_begun, self._state.had_session = True, self._has_session()
+            self._state.has_begun = True
+            self._state.had_session = self._has_session()
             agent.readiness.begin_stop()
             await agent.client.disconnect()  # the description is sent when a session begins
         if not await self._wait(self._is_announced, MANAGER_TIMEOUT_S):

@@ -58,7 +58,8 @@ class RateLimitedLog(logging.Filter):
         if self._suppressed:
             arguments = record.args
             if not arguments or not isinstance(arguments, tuple):
-                record.msg, arguments = "%s", (record.getMessage(),)
+                arguments = (record.getMessage(),)
+                record.msg = "%s"
             record.msg = f"{record.msg} suppressed=%d"
             record.args = (*arguments, self._suppressed)
             self._suppressed = 0
@@ -81,7 +82,8 @@ class _ClientErrorFilter(logging.Filter):
 
 
 def _make_line(record: logging.LogRecord, message: str, detail: str) -> None:
-    record.levelno, record.levelname = logging.INFO, logging.getLevelName(logging.INFO)
+    record.levelno = logging.INFO
+    record.levelname = logging.getLevelName(logging.INFO)
     reason = detail.partition("\n")[0][:_REASON_CHARS_MAX]
     record.msg = f"{message}: reason=%r"
     record.args = (reason,)

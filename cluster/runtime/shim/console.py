@@ -138,7 +138,8 @@ class Console:
 
         Called after the task has exited. Further input is discarded.
         """
-        self._pending_input, self._is_ending = b"", True
+        self._pending_input = b""
+        self._is_ending = True
         if self._stdin_fd >= 0:
             self._flush_input()
         self._update_poll()
@@ -234,7 +235,8 @@ class Console:
             end = HEADER.size + length
             if len(client.received) < end:
                 return
-            message, client.received = client.received[HEADER.size : end], client.received[end:]
+            message = client.received[HEADER.size : end]
+            client.received = client.received[end:]
             if kind == WATCH:
                 client.is_watching = True
                 client.has_all_output = not self._has_output
@@ -268,7 +270,8 @@ class Console:
         except BlockingIOError:
             pass
         except OSError:  # the task closed its input
-            self._pending_input, self._is_ending = b"", True
+            self._pending_input = b""
+            self._is_ending = True
         if self._is_ending and not self._pending_input:
             self._poll_for(self._stdin_fd, 0)
             os.close(self._stdin_fd)

@@ -73,7 +73,9 @@ class LogQueue:
 
     def __init__(self, forwarder: socket.socket, log: LogWriter, poll: select.poll) -> None:
         self.descriptor = forwarder.fileno()
-        self._forwarder, self._log, self._poll = forwarder, log, poll
+        self._forwarder = forwarder
+        self._log = log
+        self._poll = poll
         self._dropped = 0
         log.on_records = self._send
         poll.register(forwarder, select.POLLIN)
@@ -144,7 +146,8 @@ class _Sender:
     """A connection to the receiver, which is opened again after an error."""
 
     def __init__(self, shim: socket.socket, receiver: LogReceiver) -> None:
-        self._shim, self._receiver = shim, receiver
+        self._shim = shim
+        self._receiver = receiver
         self._connection: socket.socket | None = None
         self._failures = 0
         self._next_notice_at = 0.0
@@ -187,7 +190,8 @@ class _Sender:
     def _fail(self, error: OSError) -> None:
         if self._connection is not None:
             self._connection.close()
-        self._connection, self._failures = None, self._failures + 1
+        self._connection = None
+        self._failures = self._failures + 1
         if time.monotonic() >= self._next_notice_at:
             self._next_notice_at = time.monotonic() + NOTICE_INTERVAL_S
             with contextlib.suppress(OSError):

@@ -242,7 +242,8 @@ class DnsController(SidecarController):
         self._unserved = frozenset(unserved)
 
     def _stop_all(self) -> None:
-        self._unserved, self._status = frozenset(), DnsStatus()
+        self._unserved = frozenset()
+        self._status = DnsStatus()
         for client in self._running():
             client.stop()
 

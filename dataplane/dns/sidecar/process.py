@@ -96,7 +96,8 @@ class DnsSidecar:
         self, message: bytes, sockets: list[socket.socket]
     ) -> tuple[bytes, Sequence[int]]:
         request = decode_request(message)
-        self._upstreams, self._dns.host_search = request.upstreams, request.search
+        self._upstreams = request.upstreams
+        self._dns.host_search = request.search
         self._dns.host_options = upstream_options(request.options)
         attached: Sequence[int] = ()
         is_in_sync, lookups = True, Lookups()

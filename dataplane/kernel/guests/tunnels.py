@@ -88,7 +88,9 @@ class GuestTunnels(SidecarController):
         # There is no single control socket to watch, so the periodic check detects exits.
         super().__init__("guests' WireGuard sidecars", Path(os.devnull), directory)
         self._directory = directory
-        self._sandbox_path, self._private_key, self._now = sandbox_path, private_key, now
+        self._sandbox_path = sandbox_path
+        self._private_key = private_key
+        self._now = now
         self._peers: Mapping[str, _Peer] | None = None
         self._has_restarted = False
         """Whether this check has replaced a sidecar. Several at once count as one exit."""

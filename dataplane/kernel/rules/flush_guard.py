@@ -166,7 +166,8 @@ class FlushGuard:
             owner.close()
 
     def _create(self) -> None:
-        self._installed, self._installed_transit = self._desired, self._desired_transit
+        self._installed = self._desired
+        self._installed_transit = self._desired_transit
         try:
             self._owner = OwnerNft(render(self._desired.values(), self._desired_transit))
         except OSError as error:

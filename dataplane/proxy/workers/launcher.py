@@ -43,7 +43,9 @@ class Launcher:
         `scale` calls `on_exit` once if workers have crashed or one fails to start.
         """
         self._on_exit = on_exit
-        self._directory, self._limits, self._in_namespace = directory, limits, in_namespace
+        self._directory = directory
+        self._limits = limits
+        self._in_namespace = in_namespace
         self._last_error = ""
 
     def configure(self, request: Configure) -> None:
@@ -86,7 +88,8 @@ class Launcher:
             except OSError as error:  # the running processes keep serving
                 if str(error) != self._last_error:
                     logger.warning("failed to start a proxy worker, retrying: error=%s", error)
-                self._last_error, has_failed = str(error), True
+                self._last_error = str(error)
+                has_failed = True
                 break
             with link:
                 status = main.scale(self._limits, link)

@@ -20,7 +20,8 @@ class Member:
 
     def __init__(self, proxy: Proxy, sock: socket.socket) -> None:
         """Take ownership of the worker's end of the link."""
-        self._proxy, self._link = proxy, Link(sock)
+        self._proxy = proxy
+        self._link = Link(sock)
         proxy.descriptors_reserved = UNCONFIRMED_MAX
         self._epoll = select.epoll()
         self._epoll.register(self._link.fileno(), select.EPOLLIN)

@@ -149,7 +149,8 @@ class Pool:
             report = worker.link.receive_report()
             for _ in range(min(report.confirmed, len(worker.unconfirmed))):
                 worker.unconfirmed.popleft()[1].sock.close()
-            worker.reported_clients, worker.load = report.clients, report.load
+            worker.reported_clients = report.clients
+            worker.load = report.load
             self._proxy.add_stats(report.routes)
 
     def _remove(self, worker: _Worker) -> None:

@@ -28,7 +28,8 @@ class LoadMeter:
     def sample(self, now: float) -> float:
         """Return the load since the last sample, from 0 to 1. Call this at or after `due_at`."""
         load = 1 - self.waited_s / (now - self.due_at + SAMPLE_S)
-        self.waited_s, self.due_at = 0.0, now + SAMPLE_S
+        self.waited_s = 0.0
+        self.due_at = now + SAMPLE_S
         return max(0.0, load)
 
 
@@ -66,7 +67,9 @@ class Scaler:
     def _resize(self, count: int) -> None:
         count = min(max(count, self._limits.minimum), self._limits.maximum)
         if count != self.desired:
-            self.desired, self._high_since, self._low_since = count, None, None
+            self.desired = count
+            self._high_since = None
+            self._low_since = None
 
 
 def _since(start: float | None, now: float) -> float:

@@ -245,7 +245,9 @@ class _Feed:
         while True:
             try:
                 for latest in _follow(daemon):
-                    self._latest, self._received_at, self._error = latest, time.monotonic(), ""
+                    self._latest = latest
+                    self._received_at = time.monotonic()
+                    self._error = ""
             except (CliError, OSError) as error:
                 self._error = str(error)
             time.sleep(RETRY_S)
