@@ -20,13 +20,13 @@ from bench.reporting.output import value
 from bench.support.growth_cluster import converged_snapshot
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan import planner
-from cluster.allocation.build import build_records
-from cluster.allocation.issue import Issuer
-from cluster.allocation.records import INGRESS_SCOPE, Phase
 from cluster.api.http.filters import Filters
 from cluster.api.swarm.tasks import list_tasks
 from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.snapshot_view import view_of
+from cluster.endpoint_records.build import build_records
+from cluster.endpoint_records.issue import Issuer
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase
 from cluster.node.process.memory_tuning import after_start
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot

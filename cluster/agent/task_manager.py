@@ -52,7 +52,7 @@ from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.stop_delay import StopDelay
 from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.standalone import ProcessHistory

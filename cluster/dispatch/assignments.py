@@ -15,10 +15,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.dispatch import https_info
 from cluster.dispatch.snapshot_view import SnapshotView, Sources, is_same, shared_sources
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.assignment import Allocation, Assignment, FileContent, ServiceInfo
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId

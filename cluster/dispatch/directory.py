@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 
-from cluster.allocation.records import ALIASES_MAX, is_name
+from cluster.endpoint_records.records import ALIASES_MAX, is_name
 from cluster.model.assignment import Directory, DirectoryEntry
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.service import Endpoint, EndpointMode, Service

@@ -78,11 +78,11 @@ class Allocation:
     scope: str
     key: str
     body: bytes
-    """The encoded record of the task's network address (see `cluster.allocation.records`)."""
+    """The encoded record of the task's network address (see `cluster.endpoint_records.records`)."""
     token: bytes
     """The managers' Ed25519 signature of the task address record in `body`.
 
-    See `cluster.allocation.tokens`.
+    See `cluster.endpoint_records.tokens`.
     """
 
 

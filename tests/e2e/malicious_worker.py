@@ -20,7 +20,12 @@ from pathlib import Path
 
 from cluster.agent.endpoints.local_records import endpoint_records, endpoint_values
 from cluster.agent.state_file import StateFile
-from cluster.allocation.records import (
+from cluster.ca.files import CertificateDirectory
+from cluster.ca.tls import node_of_untrusted, tls_contexts
+from cluster.dispatch.http_client import http_session
+from cluster.dispatch.manager_client import ManagerClient
+from cluster.dispatch.messages import ManagerAddress
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     EndpointRecord,
     Phase,
@@ -29,12 +34,7 @@ from cluster.allocation.records import (
     encode,
     encode_body,
 )
-from cluster.allocation.tokens import TOKEN_BYTES
-from cluster.ca.files import CertificateDirectory
-from cluster.ca.tls import node_of_untrusted, tls_contexts
-from cluster.dispatch.http_client import http_session
-from cluster.dispatch.manager_client import ManagerClient
-from cluster.dispatch.messages import ManagerAddress
+from cluster.endpoint_records.tokens import TOKEN_BYTES
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, TaskId

@@ -33,7 +33,7 @@ FILES = (
     "dataplane.kernel.host.forwarding6:_Settings",
 )
 BETWEEN_NODES = (
-    "cluster.allocation.records:_Wire,_Body",
+    "cluster.endpoint_records.records:_Wire,_Body",
     "cluster.api.admin.volume_transfers:ImageRequest",
     "cluster.api.dashboard.reports",
     "cluster.api.diagnose.messages",
@@ -66,6 +66,7 @@ TAGS = (
     "cluster.state.changes:CHANGES",
 )
 MOVED = {
+    "cluster.allocation.records": "cluster.endpoint_records.records",
     "cluster.compose.fields.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
     "cluster.control.guests": "cluster.control.standalone.guests",
     "cluster.control.standalone": "cluster.control.standalone.containers",

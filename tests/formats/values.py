@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import cast
 
 from cluster.agent.endpoints.drain_acks import encode_acks
-from cluster.allocation import tokens
+from cluster.endpoint_records import tokens
 from cluster.model.ids import ClusterId, NodeId, TaskId
 from dataplane import addressing, affinity, dual_stack
 from dataplane.floating import packets
@@ -43,7 +43,7 @@ CONSTANTS = {
     "cluster.runtime.shim.main": "ALIVE|EXIT|LAST_SIGNAL|KILL_ALL",
     "dataplane.sidecar.ipc": "_IN_FILE|INLINE_BYTES_MAX",
     # Traffic between nodes.
-    "cluster.allocation.records": r"\w+_MAX|INGRESS_SCOPE|PUBLISHED_BY_HOSTNAME|_KIND",
+    "cluster.endpoint_records.records": r"\w+_MAX|INGRESS_SCOPE|PUBLISHED_BY_HOSTNAME|_KIND",
     "cluster.agent.endpoints.drain_acks": r"\w+_KEY",
     "cluster.api.admin.addresses": "STATES_PATH",
     "cluster.api.admin.challenges": "PATH",

@@ -19,7 +19,6 @@ from types import MappingProxyType
 import msgpack
 import msgspec
 
-from cluster.allocation import records
 from cluster.api.dashboard import reports
 from cluster.api.dashboard.merge import measured_tables
 from cluster.api.docker_json.cluster import read_cluster_spec, read_init, read_join
@@ -45,6 +44,7 @@ from cluster.consensus.storage import frames
 from cluster.consensus.storage.snapshots import decode_image_untrusted
 from cluster.dispatch import messages as session
 from cluster.dispatch import requests
+from cluster.endpoint_records import records
 from cluster.model.cluster import ClusterSpec
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, ServiceId, TaskId

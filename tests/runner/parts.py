@@ -15,7 +15,10 @@ from tests.runner.jobs import Job
 
 PURE_TESTS = (
     "tests/simulation",
-    *(f"tests/unit/{name}" for name in ("agent", "allocation", "ca", "control", "model", "state")),
+    *(
+        f"tests/unit/{name}"
+        for name in ("agent", "ca", "control", "endpoint_records", "model", "state")
+    ),
 )
 """These run in virtual time, and depend on neither the user nor the host's load."""
 END_TO_END_TESTS = ("tests/chaos", "tests/e2e")

@@ -18,7 +18,12 @@ from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase, RecordPort
+from cluster.endpoint_records.records import (
+    PUBLISHED_BY_HOSTNAME,
+    EndpointRecord,
+    Phase,
+    RecordPort,
+)
 from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import ServiceId
 from dataplane.addressing import Address

@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, ReadNote, has_acknowledged
 from cluster.agent.endpoints.gossip_view import DecodedRecords
-from cluster.allocation.records import RecordKey
+from cluster.endpoint_records.records import RecordKey
 from cluster.model.ids import NodeId, TaskId
 
 ScopeMember = tuple[str, NodeId]

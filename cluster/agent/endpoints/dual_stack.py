@@ -11,8 +11,8 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, IPv6Address, IPv6Network
 
-from cluster.allocation.build import gateway_address
-from cluster.allocation.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, EndpointRecord
+from cluster.endpoint_records.build import gateway_address
+from cluster.endpoint_records.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, EndpointRecord
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
 from cluster.model.task import Task, can_use_ipv6

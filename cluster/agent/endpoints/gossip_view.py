@@ -19,13 +19,13 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     EndpointRecord,
     MalformedRecordError,
     decode_body_untrusted,
     decode_untrusted,
 )
-from cluster.allocation.tokens import Verifier
+from cluster.endpoint_records.tokens import Verifier
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
 from dataplane.affinity import Balancing

@@ -34,7 +34,7 @@ from cluster.agent.endpoints.host_probe import DeadHosts, DeadMember, HostProbe
 from cluster.agent.endpoints.publisher import Gossip
 from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
-from cluster.allocation.tokens import Verifier
+from cluster.endpoint_records.tokens import Verifier
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import RESTART_GRACE_S, NodeState

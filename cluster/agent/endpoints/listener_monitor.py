@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.agent.endpoints.dual_stack import PortsByTask, TaskPorts, task_ports
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.ids import TaskId
 from dataplane.driver import Listener
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from cluster.agent.endpoints.dual_stack import PortsByTask, serves_ipv6
 from cluster.agent.endpoints.open_ports import OpenPorts, announced
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     EndpointRecord,
     Phase,

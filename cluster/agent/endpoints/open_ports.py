@@ -12,7 +12,7 @@ from dataclasses import replace
 from math import ceil
 
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.allocation.records import EndpointRecord, Phase
+from cluster.endpoint_records.records import EndpointRecord, Phase
 from cluster.model.ids import ServiceId, TaskId
 
 OpenPorts = Mapping[TaskId, Collection[tuple[str, int]]]

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from cluster.allocation.records import RecordKey
+from cluster.endpoint_records.records import RecordKey
 from gossip.messages import InvalidError
 from gossip.notes import NotesByNode
 from gossip.views import LogView, MemberView, RecordView

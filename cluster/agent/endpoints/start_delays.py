@@ -23,7 +23,7 @@ from cluster.agent.endpoints.drain_acks import (
     has_acknowledged,
 )
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, Directory
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.label_names import STACK_LABEL

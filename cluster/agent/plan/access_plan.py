@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.agent.plan.scope_plan import Group, Scope
-from cluster.allocation.build import ingress_ports, published_ports
+from cluster.endpoint_records.build import ingress_ports, published_ports
 from cluster.model.access import AccessPolicy
 from cluster.model.assignment import Assignment, NodeInfo, ServiceInfo
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId

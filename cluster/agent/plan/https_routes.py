@@ -10,7 +10,7 @@ from itertools import chain
 
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
 from cluster.agent.plan.traffic import TrafficStatus
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME
+from cluster.endpoint_records.records import PUBLISHED_BY_HOSTNAME
 from cluster.model.assignment import (
     ClusterInfo,
     FileContent,

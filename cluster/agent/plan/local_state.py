@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.agent.endpoints.open_ports import OpenPorts, listening_services
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, TaskId
 

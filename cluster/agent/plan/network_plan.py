@@ -14,7 +14,7 @@ from typing import Any
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
 from cluster.agent.plan.scope_plan import Group, Scope
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     EndpointRecord,
     Phase,
 )

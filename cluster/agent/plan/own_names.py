@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from cluster.allocation.records import EndpointRecord
+from cluster.endpoint_records.records import EndpointRecord
 from dataplane.addressing import Address
 from dataplane.plan import Network, Sandbox
 

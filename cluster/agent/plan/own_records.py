@@ -10,7 +10,7 @@ from cluster.agent.endpoints.local_records import endpoint_values
 from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
 from cluster.agent.plan.access_plan import restricted_networks
 from cluster.agent.plan.local_state import LocalState
-from cluster.allocation.records import INGRESS_SCOPE, RecordKey
+from cluster.endpoint_records.records import INGRESS_SCOPE, RecordKey
 from dataplane.memo import Memo
 
 

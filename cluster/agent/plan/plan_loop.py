@@ -46,7 +46,7 @@ from cluster.agent.plan.start_gate import StartGate
 from cluster.agent.plan.stats import PlanStats
 from cluster.aio.reconcile import reconcile
 from cluster.aio.task_group import TaskGroup
-from cluster.allocation.build import gateway_address
+from cluster.endpoint_records.build import gateway_address
 from cluster.model.assignment import ClusterInfo
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import NodeId, TaskId

@@ -49,8 +49,8 @@ from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
 from cluster.agent.plan.scope_plan import PreferredNodes, Scope, plan_scope
 from cluster.agent.plan.traffic import TrafficStatus, traffic_status, with_unreachable
-from cluster.allocation.build import gateway_address, ingress_ports
-from cluster.allocation.records import (
+from cluster.endpoint_records.build import gateway_address, ingress_ports
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     PUBLISHED_BY_HOSTNAME,
     EndpointRecord,

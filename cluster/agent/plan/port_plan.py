@@ -15,8 +15,8 @@ from cluster.agent.endpoints.gossip_view import balancing_of
 from cluster.agent.plan import port_access
 from cluster.agent.plan.port_access import Port, Statement
 from cluster.agent.plan.scope_plan import Group, Scope
-from cluster.allocation.build import gateway_address, published_ports
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
+from cluster.endpoint_records.build import gateway_address, published_ports
+from cluster.endpoint_records.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.service import PublishMode

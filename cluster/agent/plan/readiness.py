@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import NodeState

@@ -18,7 +18,7 @@ from cluster.agent.endpoints.conflicts import ResolvedEndpoints, resolve_conflic
 from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.agent.endpoints.open_ports import split_by_port
 from cluster.agent.plan.traffic import mark_avoided, prefer_nodes
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase
+from cluster.endpoint_records.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance

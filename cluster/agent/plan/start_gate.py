@@ -14,7 +14,7 @@ from cluster.agent.endpoints.start_delays import (
     StartWaits,
     unaware_nodes,
 )
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import ClusterId, NodeId, TaskId
 from cluster.model.task import Task, TaskState

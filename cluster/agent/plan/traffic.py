@@ -15,7 +15,7 @@ from dataclasses import replace
 from enum import IntEnum, auto
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
 

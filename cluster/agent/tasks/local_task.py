@@ -15,7 +15,7 @@ from cluster.agent.tasks.own_node import OwnNode
 from cluster.agent.tasks.pacing import Pacing
 from cluster.agent.tasks.state_machine import Failure
 from cluster.agent.tasks.stop_delay import StopDelay
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import TaskId
 from cluster.model.service import RestartCondition

@@ -14,7 +14,7 @@ from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.local_task import LocalTask
 from cluster.agent.tasks.runner import TaskRunner
 from cluster.agent.tasks.stop_delay import StopDelay, stop_delay
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.standalone import ProcessHistory

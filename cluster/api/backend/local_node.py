@@ -31,7 +31,7 @@ from dataplane.floating.driver import AddressStatus
 from dataplane.guests import GuestStatus
 
 if TYPE_CHECKING:
-    from cluster.allocation.records import EndpointRecord
+    from cluster.endpoint_records.records import EndpointRecord
     from dataplane.flows import NodeFlows
     from dataplane.http_traffic import AccessPage, ServiceTraffic
     from dataplane.proxy.messages import RouteStats

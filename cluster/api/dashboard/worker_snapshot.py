@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase
+from cluster.endpoint_records.records import PUBLISHED_BY_HOSTNAME, EndpointRecord, Phase
 from cluster.model.assignment import Assignment, ClusterInfo, HttpsInfo
 from cluster.model.https.settings import HttpRouting, Https, Location
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId

@@ -8,7 +8,6 @@ from enum import StrEnum
 from ipaddress import IPv4Network, ip_address, ip_network
 from pathlib import Path
 
-from cluster.allocation.build import gateway_address
 from cluster.api.backend.local_node import LocalTasks
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import timestamp
@@ -16,6 +15,7 @@ from cluster.api.docker_json.health import health_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS
 from cluster.api.docker_json.run.config import config_view, host_config_view, mounts_view
 from cluster.api.docker_json.run.settings import read_port, verbatim_config
+from cluster.endpoint_records.build import gateway_address
 from cluster.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import NodeNetwork, command_line, is_container_image

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from cluster.allocation.build import ingress_ports
-from cluster.allocation.records import EndpointRecord, Phase, decode_body
 from cluster.api.docker_json.container import (
     Container,
     ContainerState,
@@ -13,6 +11,8 @@ from cluster.api.docker_json.container import (
     gateway_endpoint,
 )
 from cluster.api.docker_json.fields import Json
+from cluster.endpoint_records.build import ingress_ports
+from cluster.endpoint_records.records import EndpointRecord, Phase, decode_body
 from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import Network

@@ -17,7 +17,6 @@ from itertools import chain
 
 from msgspec import structs
 
-from cluster.allocation.records import ALIASES_MAX, is_name
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.control.standalone.containers import (
     ContainerRequest,
@@ -26,6 +25,7 @@ from cluster.control.standalone.containers import (
     resolve_networks,
 )
 from cluster.control.standalone.containers import decide as decide_container
+from cluster.endpoint_records.records import ALIASES_MAX, is_name
 from cluster.model.access import with_access
 from cluster.model.container import HOST_IMAGE
 from cluster.model.errors import (

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.allocation.issue import Issuer
 from cluster.dispatch import assignment_diff, assignments, cluster_info, directory, snapshot_view
 from cluster.dispatch.messages import AssignmentDiff, ClusterInfoDiff, FullAssignment
 from cluster.dispatch.snapshot_view import SnapshotView, Sources
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import NodeId
 from cluster.store.replica import Replica

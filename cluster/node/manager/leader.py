@@ -12,7 +12,6 @@ from random import Random
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.reconcile import RETRY_AFTER_S, reconcile
 from cluster.aio.task_group import TaskGroup
-from cluster.allocation.tokens import SECRET_BYTES
 from cluster.ca.authority import new_join_tokens
 from cluster.consensus.node import RaftNode
 from cluster.control import floating
@@ -20,6 +19,7 @@ from cluster.control.certificates import ca_rotation, guest_key
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor
 from cluster.control.volumes.moves import MoveLeases
+from cluster.endpoint_records.tokens import SECRET_BYTES
 from cluster.model.errors import UnavailableError
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot

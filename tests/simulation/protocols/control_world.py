@@ -15,12 +15,12 @@ from dataclasses import dataclass, field, replace
 from random import Random
 
 from cluster.aio.reconcile import RESYNC_AFTER_S
-from cluster.allocation.issue import Issuer
 from cluster.control.incremental import IncrementalBatch
 from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSample
 from cluster.control.volumes.moves import MoveLeases
 from cluster.dispatch.assignments import assignment_of, sources_of
 from cluster.dispatch.snapshot_view import Sources, is_same, view_of
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.assignment import Assignment
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, Meta, NodeId, TaskId

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.simulation.simulator.probes import Probe, span_of
 
-CONTROL_PLANE = ("consensus", "control", "dispatch", "state", "store", "ca", "allocation")
+CONTROL_PLANE = ("consensus", "control", "dispatch", "state", "store", "ca", "endpoint_records")
 """Packages of `cluster`."""
 GUARDED = (*CONTROL_PLANE, "api/admission")
 _WIDTH = 100

@@ -10,7 +10,7 @@ from pathlib import Path
 from cluster.agent.plan.https_routes import HttpsRoutes
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.files import Contents
-from cluster.allocation.records import Phase, decode_untrusted
+from cluster.endpoint_records.records import Phase, decode_untrusted
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import RESTARTING, Task, TaskState, TaskStatus, is_ended, is_standalone
 from dataplane.addressing import Address

@@ -6,8 +6,8 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.allocation.build import build_records
-from cluster.allocation.records import (
+from cluster.endpoint_records.build import build_records
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     EndpointRecord,
     Phase,
@@ -15,7 +15,7 @@ from cluster.allocation.records import (
     encode,
     encode_body,
 )
-from cluster.allocation.tokens import Signer, Verifier, new_key
+from cluster.endpoint_records.tokens import Signer, Verifier, new_key
 from cluster.model.assignment import Allocation, Assignment, ClusterInfo, NodeInfo, ServiceInfo
 from cluster.model.container import ContainerOptions, HealthCheck
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId

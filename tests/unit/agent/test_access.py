@@ -12,7 +12,7 @@ import pytest
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.endpoints.start_delays import START_WAIT_S_MAX
 from cluster.agent.plan.planner import PlanInputs, plan
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.access import AccessPolicy
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import NodeId, ServiceId

@@ -13,7 +13,7 @@ import pytest
 
 from cluster.agent.endpoints.gossip_watcher import VERIFIED_PER_REFRESH_MAX
 from cluster.agent.task_manager import TaskManager
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     EndpointRecord,
     Phase,
@@ -21,7 +21,7 @@ from cluster.allocation.records import (
     encode,
     encode_body,
 )
-from cluster.allocation.tokens import Signer, new_key
+from cluster.endpoint_records.tokens import Signer, new_key
 from cluster.model.ids import ClusterId, ServiceId, TaskId
 from cluster.model.service import EndpointMode
 from dataplane.addressing import Address

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.runner import ADOPT_PROBE_S
-from cluster.allocation.records import Phase, decode_untrusted
+from cluster.endpoint_records.records import Phase, decode_untrusted
 from cluster.model.service import RestartCondition, RestartPolicy
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Task, TaskState

@@ -17,7 +17,7 @@ from cluster.agent.plan.plan_loop import PlanLoop
 from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks import state_machine
 from cluster.agent.tasks.local_task import LocalTask
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import ServiceId
 from cluster.model.task import NODE_SHUT_DOWN, TaskState, TaskStatus

@@ -17,7 +17,7 @@ from cluster.agent.endpoints.gossip_watcher import JOIN_S, JOIN_S_MAX
 from cluster.agent.plan.port_conflicts import FREE_AFTER_S, POLL_INTERVAL_S
 from cluster.agent.state_file import AgentState, StateFile
 from cluster.agent.tasks.status_reporter import AWAITS_FILES
-from cluster.allocation.records import INGRESS_SCOPE, Phase
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, HealthCheck, NodeNetwork

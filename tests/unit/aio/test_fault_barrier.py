@@ -82,7 +82,7 @@ async def test_session_delivers_tasks_when_one_allocation_fails(
 ) -> None:
     world = World(tmp_path, lambda: datetime.now(UTC).timestamp(), heartbeat_period_s=1.0)
     manager, worker = Manager(world), world.certify(Role.WORKER)
-    inject(monkeypatch, "allocation.issue.Issuer.issue")
+    inject(monkeypatch, "endpoint_records.issue.Issuer.issue")
     async with running(manager):
         await world.add_node(worker, Role.WORKER)
         for it in (BAD, GOOD):

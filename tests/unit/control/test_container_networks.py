@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.allocation.build import gateway_address
 from cluster.control.standalone.containers import (
     ConnectContainer,
     ContainerRequest,
@@ -18,6 +17,7 @@ from cluster.control.standalone.containers import (
     StartContainer,
     decide,
 )
+from cluster.endpoint_records.build import gateway_address
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NetworkId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec

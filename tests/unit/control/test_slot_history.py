@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from cluster.agent.tasks.local_restart import ExitCause, is_allowed, restart_delay_s, restarted
-from cluster.allocation.issue import Issuer
 from cluster.control.slots import is_live
 from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.snapshot_view import view_of
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, TaskStatus, restart_count
 from cluster.state.changes import ReportStatus

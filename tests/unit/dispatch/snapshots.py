@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from cluster.allocation.tokens import new_key
+from cluster.endpoint_records.tokens import new_key
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec

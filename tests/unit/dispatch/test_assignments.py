@@ -9,8 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.allocation.issue import Issuer
-from cluster.allocation.tokens import Verifier
 from cluster.dispatch.assignment_diff import PAGE_OBJECTS, diff_pages, difference, full_pages, patch
 from cluster.dispatch.assignments import affected_nodes, assignment_of, sources_of
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
@@ -22,6 +20,8 @@ from cluster.dispatch.messages import (
     encode,
 )
 from cluster.dispatch.snapshot_view import SnapshotView, cluster_info, is_same, managers_in, view_of
+from cluster.endpoint_records.issue import Issuer
+from cluster.endpoint_records.tokens import Verifier
 from cluster.model.assignment import (
     Allocation,
     Assignment,

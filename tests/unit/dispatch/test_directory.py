@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.allocation.issue import Issuer
 from cluster.dispatch import assignment_diff, assignments, snapshot_view
 from cluster.dispatch.inbox import AssignmentInbox
 from cluster.dispatch.messages import AssignmentDiff, decode_from_manager_untrusted, encode
 from cluster.dispatch.sessions.feed import SharedView
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.service import (

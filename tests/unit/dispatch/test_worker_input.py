@@ -24,8 +24,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.aio.fault_barrier import FaultBarrier
-from cluster.allocation.issue import Issuer
-from cluster.allocation.records import Phase, decode_body_untrusted
 from cluster.api.backend.exposition import collect, render
 from cluster.api.dashboard import merge, reports
 from cluster.api.dashboard.state import ServiceRows, node_row
@@ -57,6 +55,8 @@ from cluster.dispatch.assignment_diff import full_pages
 from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.snapshot_view import view_of
+from cluster.endpoint_records.issue import Issuer
+from cluster.endpoint_records.records import Phase, decode_body_untrusted
 from cluster.model.assignment import Assignment
 from cluster.model.container import FileReference
 from cluster.model.errors import ClusterError, InvalidArgumentError

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from cluster.allocation.tokens import new_key
 from cluster.control.batch import decide_all
+from cluster.endpoint_records.tokens import new_key
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Availability, NodeSpec, Role

@@ -15,7 +15,6 @@ from itertools import starmap
 
 import msgspec
 
-from cluster.allocation.records import ALIASES_MAX
 from cluster.api.docker_json.container_spec import read_container_spec
 from cluster.api.docker_json.fields import Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name
@@ -30,6 +29,7 @@ from cluster.api.docker_json.request_keys import (
 from cluster.api.docker_json.run.settings import check_restart, check_settings, read_restart
 from cluster.api.docker_json.service_view import task_spec_view
 from cluster.control.standalone.containers import ConnectContainer, CreateContainer, UpdateContainer
+from cluster.endpoint_records.records import ALIASES_MAX
 from cluster.images.manifest import is_digest
 from cluster.model.container import NO_ENTRY_POINT, NodeNetwork, parse_tmpfs
 from cluster.model.errors import InvalidArgumentError, UnimplementedError

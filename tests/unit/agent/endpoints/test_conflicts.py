@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cluster.agent.endpoints.conflicts import resolve_conflicts, supersede
 from cluster.agent.endpoints.gossip_view import Endpoint
-from cluster.allocation.records import EndpointRecord, Phase, RecordPort
+from cluster.endpoint_records.records import EndpointRecord, Phase, RecordPort
 from cluster.model.ids import ServiceId, TaskId
 from dataplane.plan import Protocol
 from tests.unit.agent.objects import B, C, endpoint, ingress_record, record

@@ -9,7 +9,7 @@ import pytest
 
 from cluster.agent.endpoints.dual_stack import TaskPorts, serves_ipv6, task_ports, with_ipv6_dnat
 from cluster.agent.endpoints.listener_monitor import ListenerMonitor
-from cluster.allocation.records import EndpointRecord, Phase, decode_untrusted, encode
+from cluster.endpoint_records.records import EndpointRecord, Phase, decode_untrusted, encode
 from cluster.model.assignment import Assignment
 from cluster.model.ids import ServiceId, TaskId
 from dataplane.driver import Listener

@@ -21,8 +21,8 @@ from cluster.agent.endpoints.gossip_view import (
     merge_cached,
     with_lost,
 )
-from cluster.allocation.records import INGRESS_SCOPE, Phase, encode
-from cluster.allocation.tokens import Verifier, new_key
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase, encode
+from cluster.endpoint_records.tokens import Verifier, new_key
 from cluster.model.ids import ClusterId, NodeId, TaskId
 from tests.unit.agent.objects import (
     CLUSTER,

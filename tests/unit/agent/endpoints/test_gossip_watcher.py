@@ -17,7 +17,7 @@ from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
 from cluster.agent.endpoints.gossip_view import GossipView
 from cluster.agent.endpoints.gossip_watcher import RECALL_SILENT_S, GossipWatcher
 from cluster.agent.plan import planner
-from cluster.allocation.records import INGRESS_SCOPE, Phase
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase
 from gossip.messages import MemberState, Record, Stamp
 from gossip.record_log import RecordLog
 from gossip.views import RecordView

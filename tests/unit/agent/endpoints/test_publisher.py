@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cluster.agent.endpoints.local_records import endpoint_records, endpoint_values
 from cluster.agent.endpoints.publisher import Publication, Publisher, difference
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     PORTS_MAX,
     RECORD_BYTES_MAX,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from random import Random
 
-from cluster.allocation.records import EndpointRecord, Phase
+from cluster.endpoint_records.records import EndpointRecord, Phase
 from cluster.model.ids import ServiceId
 from cluster.model.service import EndpointMode
 from dataplane.dns.codec import Type

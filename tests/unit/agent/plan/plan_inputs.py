@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan.planner import PlanInputs, plan
-from cluster.allocation.records import INGRESS_SCOPE, Phase
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import HttpsInfo, PathInfo, RoutingInfo
 from cluster.model.ids import FileId, NodeId, ServiceId
 from cluster.model.service import EndpointMode

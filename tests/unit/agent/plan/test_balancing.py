@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan.planner import PlanInputs, PlanResult, plan
-from cluster.allocation.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, Phase, RecordPort
+from cluster.endpoint_records.records import INGRESS_SCOPE, PUBLISHED_BY_HOSTNAME, Phase, RecordPort
 from cluster.model.assignment import HttpsInfo
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.labels import (

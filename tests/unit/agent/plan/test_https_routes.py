@@ -15,7 +15,7 @@ from cluster.agent.plan.https_routes import (
     secrets_of,
 )
 from cluster.agent.plan.traffic import TrafficStatus
-from cluster.allocation.records import PUBLISHED_BY_HOSTNAME, Phase, RecordPort
+from cluster.endpoint_records.records import PUBLISHED_BY_HOSTNAME, Phase, RecordPort
 from cluster.model.assignment import (
     ClusterInfo,
     FileContent,

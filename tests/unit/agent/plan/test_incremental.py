@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan import scope_plan
 from cluster.agent.plan.planner import PlanInputs, PlanResult, plan
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     PUBLISHED_BY_HOSTNAME,
     EndpointRecord,

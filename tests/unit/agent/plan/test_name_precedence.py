@@ -10,7 +10,7 @@ import pytest
 from cluster.agent.endpoints.conflicts import resolve_conflicts
 from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.agent.plan.network_plan import plan_network
-from cluster.allocation.records import EndpointRecord, Phase
+from cluster.endpoint_records.records import EndpointRecord, Phase
 from cluster.model.ids import ServiceId
 from dataplane.dns.codec import Type
 from dataplane.dns.from_plan import names_in

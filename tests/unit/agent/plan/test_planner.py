@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan.access_plan import with_retained_policies
 from cluster.agent.plan.planner import PlanInputs, plan
-from cluster.allocation.records import INGRESS_SCOPE, Phase
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase
 from cluster.model.assignment import ClusterInfo, HttpsInfo
 from cluster.model.container import ContainerOptions, NodeNetwork
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId

@@ -9,8 +9,8 @@ import pytest
 
 from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.plan.planner import RESERVED_MAX, PlanInputs, PlanResult, plan
-from cluster.allocation.build import build_records
-from cluster.allocation.records import (
+from cluster.endpoint_records.build import build_records
+from cluster.endpoint_records.records import (
     BODY_BYTES_MAX,
     INGRESS_SCOPE,
     Phase,

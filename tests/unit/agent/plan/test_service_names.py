@@ -14,7 +14,7 @@ from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.agent.endpoints.start_delays import DELAY_S_MAX, QUIET_S, StackStart
 from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.agent.tasks.health import Probe, hosts_of
-from cluster.allocation.records import EndpointRecord, Phase
+from cluster.endpoint_records.records import EndpointRecord, Phase
 from cluster.model.assignment import Assignment, DirectoryEntry
 from cluster.model.ids import Meta, ServiceId
 from cluster.model.label_names import STACK_LABEL

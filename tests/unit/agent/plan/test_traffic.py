@@ -9,7 +9,7 @@ import pytest
 from cluster.agent.endpoints.gossip_view import DecodedRecords
 from cluster.agent.plan.planner import PlanInputs, plan
 from cluster.agent.plan.traffic import TrafficStatus, traffic_status
-from cluster.allocation.records import Phase
+from cluster.endpoint_records.records import Phase
 from cluster.model.ids import NodeId
 from cluster.model.network import ENCRYPTED_OPTION
 from cluster.model.service import EndpointMode

@@ -14,7 +14,7 @@ from cluster.agent.tasks.health import Probe
 from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
 from cluster.agent.tasks.pacing import CHECKS_MAX
 from cluster.aio.task_group import TaskGroup
-from cluster.allocation.records import Phase, decode_untrusted
+from cluster.endpoint_records.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState, is_stopping

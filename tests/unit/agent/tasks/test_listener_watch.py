@@ -15,7 +15,7 @@ import pytest
 from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.listener_watch import watched_sockets
 from cluster.agent.tasks.local_task import Port
-from cluster.allocation.records import INGRESS_SCOPE, Phase, RecordPort, encode
+from cluster.endpoint_records.records import INGRESS_SCOPE, Phase, RecordPort, encode
 from cluster.model.assignment import Assignment
 from cluster.model.container import ContainerOptions
 from cluster.model.faults import Fault, FaultKind

@@ -10,7 +10,7 @@ import pytest
 
 from cluster.agent.state_file import DOWNTIME_S_MAX
 from cluster.agent.task_manager import TaskManager
-from cluster.allocation.records import EndpointRecord, Phase
+from cluster.endpoint_records.records import EndpointRecord, Phase
 from cluster.model.assignment import FileContent
 from cluster.model.container import FileReference, HealthCheck, Mount, MountKind
 from cluster.model.ids import FileId

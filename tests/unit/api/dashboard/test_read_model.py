@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.allocation.records import EndpointRecord, Phase, RecordPort
 from cluster.api.dashboard import timeline
 from cluster.api.dashboard.merge import ingress_tables, service_tables
 from cluster.api.dashboard.reports import Load, NodeReport, Replica, ServiceReport, Traffic
@@ -25,6 +24,7 @@ from cluster.api.dashboard.state import ServiceRows, node_row, task_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.control.problem_rules.observations import Observations
 from cluster.control.problems import find_problems
+from cluster.endpoint_records.records import EndpointRecord, Phase, RecordPort
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import FloatingAddress, FloatingInfo
 from cluster.model.faults import Fault, FaultKind

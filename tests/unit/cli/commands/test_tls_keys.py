@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.allocation.issue import Issuer
 from cluster.control.certificates.acme_certificates import due
 from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.snapshot_view import view_of
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.https.settings import Https
 from cluster.model.ids import FileId, NodeId, ServiceId

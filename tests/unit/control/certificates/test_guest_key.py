@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.allocation.issue import Issuer
 from cluster.control.certificates import guest_key
 from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.snapshot_view import view_of
+from cluster.endpoint_records.issue import Issuer
 from cluster.model.ids import FileId, Meta, NodeId, ServiceId, TaskId
 from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.allocation.records import EndpointRecord, Phase, RecordPort, encode_body
-from cluster.allocation.tokens import TOKEN_BYTES, Signer, Verifier, new_key
+from cluster.endpoint_records.records import EndpointRecord, Phase, RecordPort, encode_body
+from cluster.endpoint_records.tokens import TOKEN_BYTES, Signer, Verifier, new_key
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance, TrafficSettings
 from cluster.model.service import EndpointMode

@@ -9,9 +9,9 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
-from cluster.allocation.build import build_records
-from cluster.allocation.records import encode_body
-from cluster.allocation.tokens import Signer
+from cluster.endpoint_records.build import build_records
+from cluster.endpoint_records.records import encode_body
+from cluster.endpoint_records.tokens import Signer
 from cluster.model.assignment import Allocation, ServiceInfo
 from cluster.model.cluster import AllocationKey, Cluster
 from cluster.model.ids import ClusterId, Meta, NetworkId, TaskId

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.allocation import issue
-from cluster.allocation.issue import Issuer
-from cluster.allocation.records import Phase, decode_body_untrusted
-from cluster.allocation.tokens import Verifier, new_key
+from cluster.endpoint_records import issue
+from cluster.endpoint_records.issue import Issuer
+from cluster.endpoint_records.records import Phase, decode_body_untrusted
+from cluster.endpoint_records.tokens import Verifier, new_key
 from cluster.model.assignment import Allocation
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens
 from cluster.model.ids import Meta

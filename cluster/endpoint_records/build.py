@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     ALIASES_MAX,
     BODY_BYTES_MAX,
     INGRESS_SCOPE,

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.allocation.records import (
+from cluster.endpoint_records.records import (
     BODY_BYTES_MAX,
     PORTS_MAX,
     RECORD_BYTES_MAX,
@@ -25,7 +25,7 @@ from cluster.allocation.records import (
     encode,
     encode_body,
 )
-from cluster.allocation.tokens import TOKEN_BYTES
+from cluster.endpoint_records.tokens import TOKEN_BYTES
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import EndpointMode
 from dataplane.access import Access
