@@ -114,17 +114,28 @@ class _Timers:
     period_s: float
     """The heartbeat period that the node may have been using at `heartbeat_at`."""
     allowance_s: float = 0.0
-    """That of the latest sample, which may expire before the allowance does."""
+    """The allowance of the latest sample. It is kept here, because the sample may expire first."""
     overdue_since: float | None = None
     """Since when the node would be DOWN without an allowance."""
     was_unseen: bool = False
     """Whether the node was in `LivenessInputs.unseen` at `overdue_since`."""
     restarting_since: float | None = None
+    """When the node became DISCONNECTED. It is kept if the restart times out."""
     silent_since: float | None = None
     """When the node missed its first heartbeat. None unless it is DOWN."""
     held_until: float = -math.inf
+    """Until when the replacement of the node's tasks is on hold."""
     is_earlier_failure: bool = False
     """Whether an earlier leader marked the node DOWN without putting task replacement on hold."""
+
+    def absent_since(self, term_s: float) -> float:
+        """Return when the node's absence began, assuming that it is unresponsive."""
+        if self.silent_since is not None:
+            return self.silent_since
+        if self.restarting_since is not None:
+            return self.restarting_since
+        next_heartbeat_at = self.heartbeat_at + self.period_s
+        return min(term_s, next_heartbeat_at)
 
 
 class LivenessMonitor:
@@ -146,21 +157,26 @@ class LivenessMonitor:
             now: Unix time in seconds.
         """
         term_s = now - inputs.started_at
-        self._observe(snapshot, inputs, now)
-        states = {it.id: self._patient_state(it, inputs, term_s) for it in snapshot.nodes.values()}
-        for node in snapshot.nodes.values():
+        nodes = snapshot.nodes.values()
+        self._record_heartbeats(snapshot, inputs, now)
+        states = {node.id: self._state_with_allowance(node, inputs, term_s) for node in nodes}
+        for node in nodes:
             self._enter(node, states[node.id], term_s)
-        held = self._held(inputs, term_s)
+        # The hold depends on how many nodes are DOWN, so it needs the new states of all of them.
+        held = self._held_nodes(inputs, term_s)
+
         changes: list[Change] = []
-        for node in snapshot.nodes.values():
-            state, since = states[node.id], self._timers[node.id].silent_since
+        for node in nodes:
+            state = states[node.id]
+            silent_since = self._timers[node.id].silent_since
             absence = None
-            if since is not None:
-                silent_s = term_s - since - inputs.allowance_s
+            if silent_since is not None:
+                # An overloaded leader may have missed heartbeats, so it also replaces tasks later.
+                silent_s = term_s - silent_since - inputs.allowance_s
                 absence = Absence(_expired_delay_s(snapshot, node, silent_s), node.id in held)
             is_cut_off = state is NodeState.READY and self._is_cut_off(node, inputs, now)
             was_cut_off = node.message == NO_SESSION
-            if (state, absence, is_cut_off) != (node.state, node.absence, was_cut_off):
+            if state != node.state or absence != node.absence or is_cut_off != was_cut_off:
                 message = NO_SESSION if is_cut_off else _message(node, state, absence)
                 changes.append(SetNodeState(node.id, state, message, now, absence))
             elif _should_delete(node, now):
@@ -169,134 +185,170 @@ class LivenessMonitor:
                 changes.append(DeleteNode(node.id))
         return changes
 
-    def _observe(self, snapshot: Snapshot, inputs: LivenessInputs, now: float) -> None:
-        """Record the latest heartbeats, each with the period that applies to it."""
-        cluster, origin = snapshot.cluster, inputs.started_at
+    def _record_heartbeats(self, snapshot: Snapshot, inputs: LivenessInputs, now: float) -> None:
+        """Record each node's latest heartbeat with its period, and forget deleted nodes."""
+        cluster = snapshot.cluster
         period_s = cluster.spec.heartbeat_period_s if cluster else HEARTBEAT_PERIOD_S
         if period_s != self._period_s:
             self._period_s = period_s
-            self._period_changed_at = now - origin
-        self._timers = {
-            node.id: self._timers.get(node.id)
-            or _Timers(max(0.0, wait_start(node.meta.created_at, now) - origin), period_s)
-            for node in snapshot.nodes.values()
-        }
-        for node_id, timers in self._timers.items():
-            if sample := inputs.samples.get(node_id):
+            self._period_changed_at = now - inputs.started_at
+
+        known, self._timers = self._timers, {}
+        for node in snapshot.nodes.values():
+            timers = known.get(node.id)
+            if timers is None:
+                # A node gets a full grace period, from its join or from the start of the term.
+                joined_at = wait_start(node.meta.created_at, now) - inputs.started_at
+                timers = _Timers(heartbeat_at=max(0.0, joined_at), period_s=period_s)
+            self._timers[node.id] = timers
+            if sample := inputs.samples.get(node.id):
                 timers.allowance_s = sample.allowance_s
-                timers.heartbeat_at = max(
-                    timers.heartbeat_at, min(sample.last_heartbeat_at, now) - origin
-                )
+                # A timestamp in the future must not keep a silent node READY.
+                reported_at = min(sample.last_heartbeat_at, now) - inputs.started_at
+                timers.heartbeat_at = max(timers.heartbeat_at, reported_at)
+            # A node that has yet to learn of a shorter period must not be judged by it.
             knows_period = timers.heartbeat_at > self._period_changed_at + PERIOD_DELIVERY_S
             timers.period_s = period_s if knows_period else max(period_s, timers.period_s)
 
-    def _patient_state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
+    def _state_with_allowance(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
         """Return the node's next state, postponing DOWN by the allowance."""
-        timers, state = self._timers[node.id], self._state(node, inputs, term_s)
-        if state is not NodeState.DOWN or node.state is NodeState.DOWN:
+        timers = self._timers[node.id]
+        state = self._state_without_allowance(node, inputs, term_s)
+        is_overdue = state is NodeState.DOWN and node.state is not NodeState.DOWN
+        if not is_overdue:
             timers.overdue_since = None
             return state
         if timers.overdue_since is None:
             timers.overdue_since = term_s
             timers.was_unseen = node.id in inputs.unseen
         allowance_s = max(inputs.allowance_s, timers.allowance_s)
-        return state if term_s >= timers.overdue_since + allowance_s else node.state
+        has_used_allowance = term_s >= timers.overdue_since + allowance_s
+        return NodeState.DOWN if has_used_allowance else node.state
+
+    def _state_without_allowance(
+        self, node: Node, inputs: LivenessInputs, term_s: float
+    ) -> NodeState:
+        """Return the state that the node's session, heartbeats and gossip indicate."""
+        timers = self._timers[node.id]
+        sample = inputs.samples.get(node.id)
+        grace_s = GRACE_PERIODS * timers.period_s
+        has_announced_restart = sample is not None and sample.is_restarting
+        has_session = sample is not None and sample.has_session
+        # This reads the sample, because `timers.heartbeat_at` starts without any heartbeat.
+        has_recent_heartbeat = (
+            sample is not None and term_s < sample.last_heartbeat_at - inputs.started_at + grace_s
+        )
+        if has_session and has_recent_heartbeat and not has_announced_restart:
+            return NodeState.READY
+
+        # Only a READY node can begin a restart, so repeated announcements do not extend it. The
+        # tasks of a host that shuts down do not outlive its daemon, so it gets no such grace.
+        may_restart = node.state is NodeState.READY and not node.description.is_shutting_down
+        begins_restart = has_announced_restart and may_restart
+        if begins_restart or node.state is NodeState.DISCONNECTED:
+            since = term_s if timers.restarting_since is None else timers.restarting_since
+            has_expired = term_s >= since + max(RESTART_GRACE_S, grace_s)
+            return NodeState.DOWN if has_expired else NodeState.DISCONNECTED
+
+        # Gossip is faster than heartbeats, but alone it could be a fault between two nodes. A new
+        # leader does not know at first which nodes have a session with another manager.
+        is_known_to_lack_session = not has_session and term_s >= REPORTS_AFTER_S
+        # An operator who raises the period wants nodes to outlast longer interruptions.
+        is_period_raised = timers.period_s > HEARTBEAT_PERIOD_S
+        if node.id in inputs.dead and is_known_to_lack_session and not is_period_raised:
+            return NodeState.DOWN
+        has_missed_heartbeats = term_s >= timers.heartbeat_at + grace_s
+        return NodeState.DOWN if has_missed_heartbeats else node.state
 
     def _is_cut_off(self, node: Node, inputs: LivenessInputs, now: float) -> bool:
-        """Return whether a node has long had no session. Only a new session ends that state."""
-        timers, sample = self._timers[node.id], inputs.samples.get(node.id)
+        """Return whether a READY node has long had no session, so that it must not look healthy."""
+        timers = self._timers[node.id]
+        sample = inputs.samples.get(node.id)
         if sample is not None and sample.has_session:
             return False
-        if node.message == NO_SESSION or timers.overdue_since is None:
-            return node.message == NO_SESSION
+        if node.message == NO_SESSION:
+            return True  # only a new session ends this, and a new leader does not
+        if timers.overdue_since is None:
+            return False
         if sample is None:  # its manager may have restarted, or may only be late with its report
             return node.id in inputs.dead
         silent_s = now - sample.last_heartbeat_at
         return silent_s >= CUT_OFF_PERIODS * timers.period_s
 
-    def _state(self, node: Node, inputs: LivenessInputs, term_s: float) -> NodeState:
-        timers, sample = self._timers[node.id], inputs.samples.get(node.id)
-        grace_s = GRACE_PERIODS * timers.period_s
-        is_announced = sample is not None and sample.is_restarting
-        has_session = sample is not None and sample.has_session
-        is_recent = (
-            sample is not None and term_s < sample.last_heartbeat_at - inputs.started_at + grace_s
-        )
-        if has_session and is_recent and not is_announced:
-            return NodeState.READY
-        # Only a READY node can begin a restart, so repeated announcements do not extend it.
-        may_restart = node.state is NodeState.READY and not node.description.is_shutting_down
-        if node.state is NodeState.DISCONNECTED or (is_announced and may_restart):
-            since = term_s if timers.restarting_since is None else timers.restarting_since
-            has_expired = term_s >= since + max(RESTART_GRACE_S, grace_s)
-            return NodeState.DOWN if has_expired else NodeState.DISCONNECTED
-        is_confirmed_dead = (
-            node.id in inputs.dead
-            and not has_session
-            and term_s >= REPORTS_AFTER_S
-            and timers.period_s <= HEARTBEAT_PERIOD_S
-        )
-        is_down = is_confirmed_dead or term_s >= timers.heartbeat_at + grace_s
-        return NodeState.DOWN if is_down else node.state
-
     def _enter(self, node: Node, state: NodeState, term_s: float) -> None:
         """Start or reset the timers that belong to a state."""
         timers = self._timers[node.id]
         if state is NodeState.READY:
-            timers.restarting_since = timers.silent_since = None
+            timers.restarting_since = None
+            timers.silent_since = None
         elif state is NodeState.DISCONNECTED and timers.restarting_since is None:
             timers.restarting_since = term_s
             timers.silent_since = None
         elif state is NodeState.DOWN and timers.silent_since is None:
-            if node.state is NodeState.DOWN:
-                absence = node.absence or Absence()
-                timers.silent_since = term_s - absence.elapsed_s
-                is_held = absence.is_held
-            else:
-                timers.silent_since = self._missed_at(timers, term_s)
-                is_held = timers.was_unseen and timers.heartbeat_at <= 0
-            timers.is_earlier_failure = node.state is NodeState.DOWN and not is_held
-            timers.held_until = term_s + HOLD_S if is_held else -math.inf
+            _start_absence(node, timers, term_s)
 
-    def _missed_at(self, timers: _Timers, term_s: float) -> float:
-        """Return when an unresponsive node's absence began."""
-        for since in (timers.silent_since, timers.restarting_since):
-            if since is not None:
-                return since
-        return min(term_s, timers.heartbeat_at + timers.period_s)
-
-    def _held(self, inputs: LivenessInputs, term_s: float) -> set[NodeId]:
+    def _held_nodes(self, inputs: LivenessInputs, term_s: float) -> set[NodeId]:
         """Return the DOWN nodes whose tasks must not be replaced yet.
 
-        Nodes that fail together are marked DOWN some seconds apart, so the first ones are held
-        while the others are only overdue. Once most nodes are DOWN, the hold lasts `HOLD_S` even if
-        some return. Nodes that failed earlier are excluded from both the failure count and the
-        cluster size.
+        If most nodes fail together, replacing their tasks would overload the few that remain. The
+        hold then lasts `HOLD_S`, even if some nodes return.
         """
         down = {node: it for node, it in self._timers.items() if it.silent_since is not None}
-        latest = max((self._missed_at(it, term_s) for it in down.values()), default=-math.inf)
+        if not down:
+            return set()
+        latest_failure_at = max(timers.absent_since(term_s) for timers in down.values())
         window_s = OUTAGE_WINDOW_S + self._period_s
-        together = {
+        failed_together = {
             node
             for node, timers in down.items()
             if not timers.is_earlier_failure
-            and self._missed_at(timers, term_s) >= latest - window_s
+            and timers.absent_since(term_s) >= latest_failure_at - window_s
         }
-        overdue = sum(
-            (
-                node in inputs.dead
-                or term_s >= timers.heartbeat_at + OVERDUE_PERIODS * timers.period_s
-            )
-            and self._missed_at(timers, term_s) <= latest + window_s
-            for node, timers in self._timers.items()
-            if node not in down and timers.restarting_since is None
-        )
-        half = (len(self._timers) - len(down) + len(together)) / 2
-        if len(together) > half:
-            for node in together:
-                down[node].held_until = max(down[node].held_until, latest + HOLD_S)
-        held = {node for node, it in down.items() if term_s < it.held_until}
-        return held | together if len(together) <= half < len(together) + overdue else held
+        # Nodes that failed earlier do not count, or a few dead machines would hide an outage.
+        earlier_failures = len(down) - len(failed_together)
+        half = (len(self._timers) - earlier_failures) / 2
+
+        is_outage = len(failed_together) > half
+        if is_outage:
+            for node in failed_together:
+                down[node].held_until = max(down[node].held_until, latest_failure_at + HOLD_S)
+        held = {node for node, timers in down.items() if term_s < timers.held_until}
+
+        # Nodes that fail together are marked DOWN some seconds apart. The first ones are held
+        # while the others are only unresponsive, or their tasks would be replaced before the hold.
+        unresponsive = self._count_unresponsive(inputs, term_s, latest_failure_at + window_s)
+        may_become_outage = not is_outage and len(failed_together) + unresponsive > half
+        return held | failed_together if may_become_outage else held
+
+    def _count_unresponsive(self, inputs: LivenessInputs, term_s: float, absent_by: float) -> int:
+        """Return the number of nodes that fell silent by `absent_by`, but are not DOWN yet."""
+        count = 0
+        for node, timers in self._timers.items():
+            if timers.silent_since is not None or timers.restarting_since is not None:
+                continue  # it is DOWN already, or its silence was announced
+            is_late = term_s >= timers.heartbeat_at + OVERDUE_PERIODS * timers.period_s
+            is_unresponsive = is_late or node in inputs.dead
+            if is_unresponsive and timers.absent_since(term_s) <= absent_by:
+                count += 1
+        return count
+
+
+def _start_absence(node: Node, timers: _Timers, term_s: float) -> None:
+    """Start the timers of a node that this leader finds DOWN."""
+    is_inherited = node.state is NodeState.DOWN
+    if is_inherited:
+        # Continue from what an earlier leader has recorded.
+        absence = node.absence or Absence()
+        timers.silent_since = term_s - absence.elapsed_s
+        is_held = absence.is_held
+    else:
+        timers.silent_since = timers.absent_since(term_s)
+        # If nothing was heard of the node, the whole cluster has probably restarted, and the node
+        # is still booting.
+        has_sent_heartbeat = timers.heartbeat_at > 0
+        is_held = timers.was_unseen and not has_sent_heartbeat
+    timers.is_earlier_failure = is_inherited and not is_held
+    timers.held_until = term_s + HOLD_S if is_held else -math.inf
 
 
 def _expired_delay_s(snapshot: Snapshot, node: Node, silent_s: float) -> float:
@@ -304,10 +356,16 @@ def _expired_delay_s(snapshot: Snapshot, node: Node, silent_s: float) -> float:
 
     Storing this value instead of the elapsed time needs only one Raft write per distinct delay.
     """
-    services = snapshot.tasks.by_node.get(node.id, NO_TASKS).derive(_live_services)
-    delays = (delay_s(snapshot, it) for it in map(snapshot.services.get, services) if it)
-    recorded_s = node.absence.elapsed_s if node.absence else 0.0
-    return max([recorded_s, *(it for it in delays if it <= silent_s)])
+    # The value never shrinks, although replaced tasks no longer contribute their delays.
+    longest_s = node.absence.elapsed_s if node.absence else 0.0
+    for service_id in snapshot.tasks.by_node.get(node.id, NO_TASKS).derive(_live_services):
+        service = snapshot.services.get(service_id)
+        if service is None:
+            continue
+        service_delay_s = delay_s(snapshot, service)
+        if service_delay_s <= silent_s:
+            longest_s = max(longest_s, service_delay_s)
+    return longest_s
 
 
 def _live_services(tasks: Group) -> set[ServiceId]:
@@ -315,14 +373,18 @@ def _live_services(tasks: Group) -> set[ServiceId]:
 
 
 def _message(node: Node, state: NodeState, absence: Absence | None) -> str:
+    """Return the status message of a node that enters `state`."""
+    if state is NodeState.DISCONNECTED:
+        return RESTARTING
     if state is not NodeState.DOWN:
-        return RESTARTING if state is NodeState.DISCONNECTED else ""
+        return ""
     if node.state is NodeState.UNKNOWN or node.message == NEVER_CONNECTED:
         return NEVER_CONNECTED
     return HELD if absence and absence.is_held else HEARTBEAT_FAILURE
 
 
 def _should_delete(node: Node, now: float) -> bool:
+    """Return whether a node is a worker that has joined long ago, and has never connected."""
     return (
         node.state is NodeState.DOWN
         and node.message == NEVER_CONNECTED
