@@ -7,7 +7,7 @@ in memory, and lasts until the managers delete the task.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -31,43 +31,72 @@ class FlowHistory:
         lookups: Callable[[str], Awaitable[Lookups]],
         clock: Callable[[], float],
     ) -> None:
+        """Start without any records.
+
+        Args:
+            run_directory: The data plane's directory, which contains the sandboxes' namespaces.
+            node: The node's network namespace, or None for that of the daemon.
+            lookups: Returns the DNS lookups of the sandbox with the given ID.
+            clock: Returns Unix time in seconds.
+        """
         self._directory = run_directory / NETNS_DIRECTORY
         self._node = node
         self._lookups = lookups
         self._clock = clock
         self._plan = NodePlan()
+        """The latest plan, whose sandboxes are the ones that can be read."""
         self._ended: dict[str, SandboxFlows] = {}
+        """The copied records of removed sandboxes, by task ID."""
         self._reading = asyncio.Lock()
+        """Admits one report at a time, which bounds the memory and the threads that they use."""
 
     async def prepare(self, plan: NodePlan, assigned: Container[str]) -> None:
         """Copy the records of the sandboxes that `plan` is about to remove.
 
         Earlier copies are dropped unless their task is in `assigned`.
         """
-        kept = {it.id for it in plan.sandboxes}
-        if removed := [it for it in self._plan.sandboxes if it.id not in kept]:
-            ended = {key: it for key, it in self._ended.items() if key in assigned}
-            with suppress(TimeoutError):
-                async with asyncio.timeout(COPY_TIMEOUT_S):
-                    for sandbox in (it for it in removed if it.id in assigned):
-                        ended |= await self._read(self._plan, sandbox, with_open=False)
-            self._ended = fair_shares(ended, RECORDS_MAX)
+        kept = {sandbox.id for sandbox in plan.sandboxes}
+        removed = [sandbox for sandbox in self._plan.sandboxes if sandbox.id not in kept]
+        if removed:
+            await self._copy(removed, assigned)
         self._plan = plan
 
     async def read(self, *, with_open: bool) -> NodeFlows:
         """Return the records of all readable sandboxes. See `FlowReader.read` for `with_open`."""
         async with self._reading:
-            plan, running = self._plan, dict[str, SandboxFlows]()
+            plan = self._plan  # `prepare` may replace it while a sandbox is read
+            running: dict[str, SandboxFlows] = {}
             for sandbox in plan.sandboxes:
-                found = await self._read(plan, sandbox, with_open=with_open)
-                running = fair_shares(running | found, RECORDS_MAX)
+                flows = await self._read_sandbox(plan, sandbox, with_open=with_open)
+                if flows is not None:
+                    running[sandbox.id] = flows
+                # Shorten after each sandbox, so that many busy tasks cannot exhaust the memory.
+                running = fair_shares(running, RECORDS_MAX)
         return NodeFlows(self._clock(), fair_shares(self._ended | running, RECORDS_MAX))
 
-    async def _read(
+    async def _copy(self, removed: Iterable[Sandbox], assigned: Container[str]) -> None:
+        """Add the records of the `removed` sandboxes to the copies, as far as time allows."""
+        ended = {task: flows for task, flows in self._ended.items() if task in assigned}
+        # A slow read must not hold up the plan. The copies that were made by then are kept.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(COPY_TIMEOUT_S):
+                for sandbox in removed:
+                    if sandbox.id not in assigned:
+                        continue  # its task is deleted, so nobody can ask for its records
+                    flows = await self._read_sandbox(self._plan, sandbox, with_open=False)
+                    if flows is not None:
+                        ended[sandbox.id] = flows
+        self._ended = fair_shares(ended, RECORDS_MAX)
+
+    async def _read_sandbox(
         self, plan: NodePlan, sandbox: Sandbox, *, with_open: bool
-    ) -> dict[str, SandboxFlows]:
-        reader = FlowReader(plan, sandbox, await self._lookups(sandbox.id), self._clock)
-        with suppress(OSError, ValueError):
-            read = asyncio.to_thread(reader.read, self._directory, self._node, with_open=with_open)
-            return {sandbox.id: await read}
-        return {}
+    ) -> SandboxFlows | None:
+        """Return a sandbox's records, or None if they are unreadable, as after its removal."""
+        lookups = await self._lookups(sandbox.id)
+        reader = FlowReader(plan, sandbox, lookups, self._clock)
+        try:
+            return await asyncio.to_thread(
+                reader.read, self._directory, self._node, with_open=with_open
+            )
+        except (OSError, ValueError):
+            return None
