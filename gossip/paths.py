@@ -23,7 +23,7 @@ from gossip.core import Core
 from gossip.members import Member
 from gossip.messages import Ack, Address, Ping
 from gossip.outbox import Outbox
-from gossip.swim.probing import Reachability
+from gossip.swim.reachability import Reachability
 from gossip.timers import TokenBuckets
 from gossip.views import AddressChanged
 

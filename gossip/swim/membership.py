@@ -23,7 +23,8 @@ from gossip.outbox import Outbox
 from gossip.queues import Priority
 from gossip.replication.dissemination import Disseminator
 from gossip.scopes import Scopes
-from gossip.swim.probing import Prober, Reachability
+from gossip.swim.probing import Prober
+from gossip.swim.reachability import Reachability
 from gossip.swim.suspicion import Suspicions
 from gossip.timers import TokenBucket, TokenBuckets
 from gossip.views import IdentityConflict, MemberChanged, PathChanged

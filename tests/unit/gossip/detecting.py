@@ -13,7 +13,8 @@ from gossip.outbox import Outbox
 from gossip.packets import unpack_untrusted
 from gossip.queues import Queues
 from gossip.scopes import Scopes
-from gossip.swim.probing import Prober, Reachability
+from gossip.swim.probing import Prober
+from gossip.swim.reachability import Reachability
 from gossip.swim.suspicion import Suspicions
 from gossip.timers import HybridClock
 from tests.simulation.protocols.gossip_simulator.hosts import MemoryKeys
