@@ -186,7 +186,7 @@ def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
             or (task.status.state is TaskState.RUNNING and name == slot_name(task))
         )
     ]
-    # Prefer the newest, because a task on a lost node stays RUNNING after it is replaced.
+    # Prefer the newest, because a task on a down node stays RUNNING after it is replaced.
     return max(found, key=lambda task: task.meta.created_at, default=None)
 
 

@@ -26,7 +26,7 @@ from cluster.control.problem_rules.nodes import (
     node_problems,
     overlap_problems,
 )
-from cluster.control.problem_rules.observations import Observations, lost_nodes
+from cluster.control.problem_rules.observations import Observations, unreachable_nodes
 from cluster.control.problem_rules.services import (
     hostname_problems,
     service_problems,
@@ -52,26 +52,26 @@ def find_problems(
     snapshot: Snapshot, seen: Observations, *, of_services: bool = True
 ) -> list[Problem]:
     """Return all problems, errors first. `of_services=False` saves a pass over the tasks."""
-    lost = lost_nodes(snapshot, seen.silent)
-    found = list(local_problems(snapshot, seen, lost))
+    unreachable = unreachable_nodes(snapshot, seen.silent)
+    found = list(local_problems(snapshot, seen, unreachable))
     for node in snapshot.nodes.values():
-        found += node_problems(node, snapshot, seen, lost)
+        found += node_problems(node, snapshot, seen, unreachable)
     found += overlap_problems(snapshot)
     if of_services:
         for service in snapshot.services.values():
-            found += service_problems(service, snapshot, seen, lost)
+            found += service_problems(service, snapshot, seen, unreachable)
         if not seen.is_partial:
             found += hostname_problems(snapshot)
             found += unmounted_volume_problems(snapshot)
     for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
         task = snapshot.tasks.get(TaskId(key))
         if task and task.guest and should_run(task):
-            state = "lost" if task.node in lost else guest_state(task)
+            state = "lost" if task.node in unreachable else guest_state(task)
             if state in ("lost", "disconnected"):
                 name = safe_identifier(task.service_name)
                 found.append(problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name))
     if seen.info is not None:
-        found += ingress_problems(seen.info, snapshot, lost)
+        found += ingress_problems(seen.info, snapshot, unreachable)
     found = _with_storage_remedies(found)
     wrong = (it for it in _merged(found, snapshot) if it.severity is not Severity.OK)
     return sorted(wrong, key=lambda it: (it.severity is not Severity.ERROR, it.subject))

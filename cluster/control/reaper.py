@@ -49,15 +49,15 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
 
     `now` is the Unix time in seconds.
     """
-    lost = {node.id for node in snapshot.nodes.values() if _is_lost(node, now)}
+    long_down = {node.id for node in snapshot.nodes.values() if _is_long_down(node, now)}
     error = "the node has been down for too long"
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error=error)
-    groups = (*sorted(lost), None) if lost else ()
+    groups = (*sorted(long_down), None) if long_down else ()
     return _on_removed_nodes(snapshot, now) + [
         ReportStatus(task.id, task.node, replace(status, run=task.status.run))
         for group in groups
         for task in snapshot.tasks.by_node.get(group, NO_TASKS).values()
-        if task.node in lost
+        if task.node in long_down
         and not is_ended(task.status.state)
         and not needs_confirmed_stop(snapshot, task)
         and not is_attached(task)
@@ -85,10 +85,12 @@ def may_run_orphans(snapshot: Snapshot, node: Node, now: float) -> bool:
     An update of the node restarts its day, so the remaining orphans are checked too.
     """
     states = (task.status.state for task in snapshot.tasks.values() if task.node == node.id)
-    return _is_lost(node, now) or (node.state is NodeState.DOWN and TaskState.ORPHANED in states)
+    return _is_long_down(node, now) or (
+        node.state is NodeState.DOWN and TaskState.ORPHANED in states
+    )
 
 
-def _is_lost(node: Node, now: float) -> bool:
+def _is_long_down(node: Node, now: float) -> bool:
     return node.state is NodeState.DOWN and bool(node.meta.updated_at) and _orphaned_at(node) <= now
 
 

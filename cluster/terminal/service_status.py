@@ -50,7 +50,7 @@ class ServiceProgress:
     failure: str = ""
     """Error of a failed task that will not be restarted, or an empty string.
 
-    For a job, this includes a task that was stopped or whose node is lost.
+    For a job, this includes a task that was stopped or whose node is down.
     """
 
     @property

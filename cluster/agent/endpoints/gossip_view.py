@@ -94,7 +94,7 @@ class DecodedRecords:
     """The nodes that acknowledge drains, by gossip scope (a network ID, or `ingress`)."""
     suspects: frozenset[NodeId] = frozenset()
     """The live nodes that this or another node suspects."""
-    lost: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
+    stranded: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
     """The nodes whose daemon is down but whose host still responds, with their data path addresses.
 
     Their tasks may still be running, so routes to them are kept.
@@ -266,14 +266,14 @@ def is_cache_confirmed(
     return True
 
 
-def with_lost(
-    current: DecodedRecords, lost: Mapping[NodeId, str], before: DecodedRecords
+def with_dead(
+    current: DecodedRecords, dead: Mapping[NodeId, str], before: DecodedRecords
 ) -> DecodedRecords:
     """Return the current records, plus the last known endpoints of dead nodes.
 
     Args:
         current: The current records.
-        lost: The data path address of each dead node to include.
+        dead: The data path address of each dead node to include.
         before: The previous result, which supplies those nodes' endpoints.
     """
     scopes = sorted(before.endpoints.keys() | before.stranded_endpoints.keys())
@@ -284,29 +284,29 @@ def with_lost(
                 *before.endpoints.get(scope, ()),
                 *before.stranded_endpoints.get(scope, ()),
             )
-            if endpoint.owner in lost
+            if endpoint.owner in dead
         )
         for scope in scopes
     }
     occupied = {scope: endpoints for scope, endpoints in stranded_endpoints.items() if endpoints}
-    return replace(current, lost=lost, stranded_endpoints=occupied)
+    return replace(current, stranded=dead, stranded_endpoints=occupied)
 
 
-def only_lost(reading: DecodedRecords, lost: Mapping[NodeId, str]) -> DecodedRecords:
-    """Return a copy of `reading` that keeps dead nodes' endpoints only for the nodes in `lost`.
+def only_stranded(reading: DecodedRecords, stranded: Mapping[NodeId, str]) -> DecodedRecords:
+    """Return a copy of `reading` that keeps dead nodes' endpoints only for the `stranded` ones.
 
     The endpoints of live nodes are unchanged.
 
     Args:
         reading: The task endpoints of other nodes, including the last known ones of dead nodes.
-        lost: The nodes whose daemon is down but whose host still responds, with their IP addresses.
+        stranded: The dead nodes whose host still responds, with their IP addresses.
     """
     stranded_endpoints = {
-        scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in lost)
+        scope: tuple(endpoint for endpoint in endpoints if endpoint.owner in stranded)
         for scope, endpoints in reading.stranded_endpoints.items()
     }
-    down = {node: address for node, address in reading.lost.items() if node not in lost}
-    return replace(reading, lost=lost, down=down, stranded_endpoints=stranded_endpoints)
+    down = {node: address for node, address in reading.stranded.items() if node not in stranded}
+    return replace(reading, stranded=stranded, down=down, stranded_endpoints=stranded_endpoints)
 
 
 class RejectReason(Enum):

@@ -25,10 +25,10 @@ from cluster.agent.endpoints.gossip_view import (
     RestartCache,
     is_cache_confirmed,
     merge_cached,
-    only_lost,
+    only_stranded,
     restrict,
     with_absent,
-    with_lost,
+    with_dead,
 )
 from cluster.agent.endpoints.host_probe import DeadHosts, DeadMember, HostProbe
 from cluster.agent.endpoints.publisher import Gossip
@@ -281,10 +281,10 @@ class GossipWatcher:
             restarting=restarting,
             relay_only=frozenset({NodeId(it.node_id) for it in members if it.is_relay_only}),
         )
-        self._with_dead = with_lost(
+        self._with_dead = with_dead(
             reading, {n: m.data_address for n, m in dead.items()}, self._with_dead
         )
-        self.reading = only_lost(self._with_dead, self._hosts.living)
+        self.reading = only_stranded(self._with_dead, self._hosts.living)
         self._read_scopes = scopes
         for scope in self._scopes.intersection(synced):
             self._synced_at[scope] = asyncio.get_running_loop().time()

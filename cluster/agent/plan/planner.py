@@ -176,7 +176,7 @@ def planned_records(reading: DecodedRecords) -> DecodedRecords:
     return DecodedRecords(
         live=reading.live,
         endpoints=reading.endpoints,
-        lost=reading.lost,
+        stranded=reading.stranded,
         down=reading.down,
         stranded_endpoints=reading.stranded_endpoints,
         unresponsive=reading.unresponsive - reading.restarting,
@@ -308,7 +308,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
     statuses = {peer: traffic_status(peer, reading) for peer in infos}
     statuses[node] = TrafficStatus.ACTIVE
     pool = IPv4Network(info.gateway_pool)
-    tunnels = reached = subset(_tunnels(node, reading.live, reading.lost, infos), sorted(infos))
+    tunnels = reached = subset(_tunnels(node, reading.live, reading.stranded, infos), sorted(infos))
     probed: dict[NodeId, Address] = {}
     if info.is_ingress_encrypted:
         # Across NAT, only a probe through WireGuard can show that a host is back.
@@ -433,7 +433,7 @@ def _scope(
     found = [Endpoint(nodes.own.id, record) for record in local]
     found += [it for it in remote if it.owner in nodes.members]
     if stranded:
-        # If a service has no other backend, its endpoints on lost nodes may still be serving.
+        # If a service has no other backend, its endpoints on stranded nodes may still serve.
         active = {peer for peer, it in nodes.statuses.items() if it is TrafficStatus.ACTIVE}
         found += [it for it in stranded if it.owner in active]
         served = {it.record.service for it in found if it.is_backend and it.owner in active}
@@ -556,7 +556,7 @@ def _is_allocated(networks: Mapping[NetworkId, model.Network], attachment: Attac
 def _tunnels(
     own: NodeId,
     live: Mapping[NodeId, str],
-    lost: Mapping[NodeId, str],
+    stranded: Mapping[NodeId, str],
     nodes: Mapping[NodeId, NodeInfo],
 ) -> dict[NodeId, Address]:
     def tunnel_to(node: NodeId, gossiped: str) -> Address | None:
@@ -571,7 +571,7 @@ def _tunnels(
     for node, gossiped in live.items():
         if node != own and (tunnel := tunnel_to(node, gossiped)) is not None:
             tunnels[node] = tunnel
-    for node, gossiped in lost.items():
+    for node, gossiped in stranded.items():
         tunnel = tunnel_to(node, gossiped)
         # This host may have had another node ID before, unless the address is that of a router.
         if (

@@ -82,22 +82,24 @@ def plan_scope(
         avoided: The nodes that may have failed.
         directory: The names and VIP of each service.
     """
-    live, lost = _by_service(endpoints), _by_service(stranded)
+    live, left_behind = _by_service(endpoints), _by_service(stranded)
 
     def members(key: GroupKey, found: list[Endpoint], left: list[Endpoint]) -> _Members:
         failing = avoided and avoided & {it.owner for it in found}
         return found, left, failing, directory and subset(directory, key)
 
     alone: dict[GroupKey, _Members] = {
-        (service,): members((service,), live[service], lost[service])
-        for service in {*live, *lost, *directory}
+        (service,): members((service,), live[service], left_behind[service])
+        for service in {*live, *left_behind, *directory}
     }
     groups = {**memo.each("alone", _group, alone, preferred, network)}
     joined: dict[GroupKey, _Members] = {}
     for key in _overlapping(groups):
         for service in key:
             del groups[service,]
-        found, left = ([it for service in key for it in each[service]] for each in (live, lost))
+        found, left = (
+            [it for service in key for it in each[service]] for each in (live, left_behind)
+        )
         joined[key] = members(key, found, left)
     groups |= memo.each("joined", _group, joined, preferred, network)
     return Scope(

@@ -38,11 +38,11 @@ def traffic_status(peer: NodeId, reading: DecodedRecords) -> TrafficStatus:
 
     During a planned restart, a node stays active without its daemon, as long as its host responds.
     """
-    if peer not in reading.live and peer not in reading.lost:
+    if peer not in reading.live and peer not in reading.stranded:
         return TrafficStatus.DEAD
     if peer in reading.restarting:
         return TrafficStatus.ACTIVE
-    if peer in reading.unresponsive or peer in reading.lost:
+    if peer in reading.unresponsive or peer in reading.stranded:
         return TrafficStatus.AVOIDED
     return TrafficStatus.ACTIVE
 

@@ -68,7 +68,7 @@ async def watch_service(
             known.refresh()
             snapshot, agent = known.snapshot, backend.agent()
             tasks = snapshot.tasks.by_service.get(service, NO_TASKS).values()
-            rows = task_rows(tasks, snapshot.networks, known.lost, backend.now())
+            rows = task_rows(tasks, snapshot.networks, known.unreachable, backend.now())
             pool = GATEWAY_POOL if agent is None else IPv4Network(agent.view().info.gateway_pool)
             tables = service_tables(service, rows, collector.reports, snapshot, pool)
             await send({**tables, "logs": logs})

@@ -26,7 +26,7 @@ from cluster.api.dashboard.sampling import PERIOD_S, report_node
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row, volume_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.api.engine.events import EventHistory
-from cluster.control.problem_rules.observations import Observations, lost_nodes
+from cluster.control.problem_rules.observations import Observations, unreachable_nodes
 from cluster.control.problems import find_problems
 from cluster.model.problems import Problem, by_object
 from cluster.state.snapshot import Snapshot
@@ -65,7 +65,7 @@ class ClusterView:
         self._inputs: object = None
         self._seen = Observations(now=0.0)
         self.snapshot = Snapshot()
-        self.lost = frozenset[str]()
+        self.unreachable = frozenset[str]()
         """The IDs of the nodes that are down or unreachable."""
 
     def refresh(self) -> None:
@@ -82,7 +82,7 @@ class ClusterView:
                 self.snapshot = worker_snapshot(*inputs)
                 self._inputs = inputs
         self._seen = observe(backend, self.snapshot)
-        self.lost = lost_nodes(self.snapshot, self._seen.silent)
+        self.unreachable = unreachable_nodes(self.snapshot, self._seen.silent)
 
     def problems(self) -> list[Problem]:
         """Refresh the view, and return the problems that this node knows."""
@@ -174,9 +174,11 @@ class _Model:
         networks, failures = known.snapshot.networks, rows.failures
         problems = known.problems()
         concerning, leader = by_object(problems), self._backend.raft_view().leader
-        rows.update(known.snapshot, known.lost, now, concerning)
+        rows.update(known.snapshot, known.unreachable, now, concerning)
         nodes: dict[str, NodeRow] = {
-            key: node_row(node, leader, concerning.get(key, ()), is_lost=key in known.lost)
+            key: node_row(
+                node, leader, concerning.get(key, ()), is_unreachable=key in known.unreachable
+            )
             for key, node in known.snapshot.nodes.items()
         }
         if known.snapshot.networks is not networks:

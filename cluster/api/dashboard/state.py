@@ -71,10 +71,16 @@ def status_of(problems: Sequence[Problem], subject: str) -> tuple[Level, str]:
 
 
 def node_row(
-    node: Node, leader: NodeId | None, problems: Sequence[Problem] = (), *, is_lost: bool = False
+    node: Node,
+    leader: NodeId | None,
+    problems: Sequence[Problem] = (),
+    *,
+    is_unreachable: bool = False,
 ) -> NodeRow:
-    """Return a node's row. `is_lost` tells whether it is down or does not respond to gossip."""
-    state = "unreachable" if is_lost and node.state is not NodeState.DOWN else node.state.value
+    """Return a node's row. `is_unreachable` tells whether it is down or silent in gossip."""
+    state = (
+        "unreachable" if is_unreachable and node.state is not NodeState.DOWN else node.state.value
+    )
     level, problem = status_of(problems, "node")
     return NodeRow(
         name=node_name(node),
@@ -125,21 +131,21 @@ def volume_rows(snapshot: Snapshot) -> dict[str, VolumeRow]:
 
 
 def task_rows(
-    tasks: Collection[Task], networks: _Networks, lost: Collection[str], now: float
+    tasks: Collection[Task], networks: _Networks, unreachable: Collection[str], now: float
 ) -> dict[str, TaskRow]:
     """Return the rows of one service's tasks by task ID, oldest first.
 
     Args:
         tasks: All tasks of the service, including its task history.
         networks: The known networks, by ID.
-        lost: The IDs of the nodes that are down or unreachable.
+        unreachable: The IDs of the nodes that are down, or do not respond to gossip.
         now: The current Unix time in seconds.
     """
     rows: dict[str, TaskRow] = {}
     latest: dict[SlotKey, Task] = {}
     for task in sorted(tasks, key=lambda task: task.meta.created_at):
         slot = slot_key(task)
-        state, level, problem = _diagnose(task, latest.get(slot), lost, now)
+        state, level, problem = _diagnose(task, latest.get(slot), unreachable, now)
         latest[slot] = task
         addresses: dict[str, str] = {a.network: a.address for a in task.attachments}
         # A worker does not have the specs of other nodes' tasks, which may disable IPv6.
@@ -153,7 +159,7 @@ def task_rows(
             level=level,
             problem=problem,
             since=task.status.timestamp,
-            is_serving=accepts_traffic(task) and task.node not in lost,
+            is_serving=accepts_traffic(task) and task.node not in unreachable,
             addresses=addresses,
             guest="" if task.guest is None else task.guest.kind.value,
             addresses6=_addresses6(addresses, networks) if has_ipv6 else {},
@@ -183,7 +189,7 @@ def _describe_port(port: PortSpec) -> str:
 
 
 def _diagnose(
-    task: Task, previous: Task | None, lost: Collection[str], now: float
+    task: Task, previous: Task | None, unreachable: Collection[str], now: float
 ) -> tuple[str, Level, str]:
     """Return a task's state, level and problem, given the previous task in its slot."""
     status = task.status
@@ -191,10 +197,10 @@ def _diagnose(
     if is_ended(status.state):
         return status.state.name.lower(), "ended", status.error
     if is_ended(task.desired_state):
-        return "lost" if task.node in lost else "stopping", "ended", status.error
+        return "lost" if task.node in unreachable else "stopping", "ended", status.error
     level: Level = "warning"
     crash = previous.status if previous is not None and has_failed(previous) else None
-    if task.node in lost:
+    if task.node in unreachable:
         state, level, problem = "lost", "critical", "its node is not responding"
     elif task.guest is not None:
         state, problem = guest_state(task), status.error
@@ -236,7 +242,7 @@ class ServiceRows:
     def update(
         self,
         snapshot: Snapshot,
-        lost: frozenset[str],
+        unreachable: frozenset[str],
         now: float,
         problems: Mapping[str, Sequence[Problem]],
     ) -> None:
@@ -244,7 +250,7 @@ class ServiceRows:
 
         Args:
             snapshot: The current cluster state.
-            lost: The IDs of the nodes that are down or unreachable.
+            unreachable: The IDs of the nodes that are down, or do not respond to gossip.
             now: The current Unix time in seconds.
             problems: The result of `by_object`.
         """
@@ -254,10 +260,18 @@ class ServiceRows:
             group = snapshot.tasks.by_service.get(key, NO_TASKS)
             nodes = snapshot.nodes if service and service.spec.mode.is_global else None
             health = status_of(problems.get(key, ()), "service")
-            inputs = (service, group, lost, snapshot.certificates, snapshot.networks, nodes, health)
+            inputs = (
+                service,
+                group,
+                unreachable,
+                snapshot.certificates,
+                snapshot.networks,
+                nodes,
+                health,
+            )
             entry = self._entries.get(key)
             if entry is None or entry.inputs != inputs or now >= entry.valid_until:
-                tasks = task_rows(group.values(), snapshot.networks, lost, now)
+                tasks = task_rows(group.values(), snapshot.networks, unreachable, now)
                 row = _service_row(service, snapshot, tasks, now, health) if service else None
                 failed = failures(group.values())
                 entry = _Entry(inputs, _valid_until(failed, now), row, tasks, failed)

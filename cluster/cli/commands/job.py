@@ -146,5 +146,5 @@ def logs(*, name: str, last: bool, timestamps: bool) -> None:
         started = task.text("CreatedAt")[:19].replace("T", " ")
         echo(f"==> {started} UTC, task {short(task.text('ID'))}, {state}", err=True)
         is_complete &= _print_output(daemon, task.text("ID"), query)
-    if not is_complete:  # only now, because a lost node must not hide the other runs
+    if not is_complete:  # only now, because an unreachable node must not hide the other runs
         raise SystemExit(EXIT_ERROR)

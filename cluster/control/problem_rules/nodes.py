@@ -53,12 +53,12 @@ def _of_node(
 
 
 def local_problems(
-    snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+    snapshot: Snapshot, seen: Observations, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     """Yield the local node's problems from its own data, which is newer than the managers'."""
     own = snapshot.nodes.get(NodeId(seen.node))
     local = seen.node, node_name(own) if own else seen.hostname
-    yield from _reported(local, seen, snapshot, lost, seen.info)
+    yield from _reported(local, seen, snapshot, unreachable, seen.info)
     is_explained = any(it.kind in _STOPPING_DAMAGE for it in seen.faults)
     if seen.error and not is_explained:
         yield _of_node("node-error", *local, error=seen.error)
@@ -74,7 +74,7 @@ def _reported(
     about: tuple[str, str],
     report: NodeDescription | Observations,
     snapshot: Snapshot,
-    lost: frozenset[str],
+    unreachable: frozenset[str],
     info: ClusterInfo | None,
 ) -> Iterator[Problem]:
     """Yield the conditions and faults of the node whose ID and name are `about`."""
@@ -87,7 +87,7 @@ def _reported(
         if fault.kind in STORAGE_FAULTS:
             continue
         peer = snapshot.nodes.get(NodeId(fault.subject))
-        if peer and (peer.id in lost or _NO_DATA_PLANE in peer.description.faults):
+        if peer and (peer.id in unreachable or _NO_DATA_PLANE in peer.description.faults):
             continue  # that node's own problem is the cause, and not the link to it
         affected = about[0] if fault.kind in _OF_ALL_TASKS else fault.subject
         subject, services = _resolve(affected, snapshot)
@@ -144,7 +144,7 @@ def _services(tasks: Group) -> list[ServiceId]:
 
 
 def _liveness_problems(
-    node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+    node: Node, snapshot: Snapshot, seen: Observations, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     about = node.id, node_name(node)
     is_settled = (
@@ -153,7 +153,7 @@ def _liveness_problems(
     is_long_absent = not seen.is_partial and node.id in seen.long_absent
     if node.state is NodeState.DOWN:
         yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
-    elif node.id in lost:
+    elif node.id in unreachable:
         is_awaited = _is_needed_for_quorum(node, seen)
         yield _of_node("node-unreachable", *about, snapshot.services if is_awaited else ())
     elif node.message == NO_SESSION or (is_settled and node.state is NodeState.UNKNOWN):
@@ -176,15 +176,15 @@ def _is_needed_for_quorum(node: Node, seen: Observations) -> bool:
 
 
 def node_problems(
-    node: Node, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+    node: Node, snapshot: Snapshot, seen: Observations, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     """Yield the problems of a node's liveness, of its last report and of its features."""
     about = node.id, node_name(node)
-    yield from _liveness_problems(node, snapshot, seen, lost)
+    yield from _liveness_problems(node, snapshot, seen, unreachable)
     if seen.is_partial or node.state is NodeState.DOWN:
         return  # its report is unknown or outdated
     if node.id != seen.node:
-        yield from _reported(about, node.description, snapshot, lost, seen.info)
+        yield from _reported(about, node.description, snapshot, unreachable, seen.info)
     is_encrypted = seen.info is not None and seen.info.is_ingress_encrypted
     needed = Feature.ENCRYPTION if is_encrypted else Feature.CLEAR_NETWORKS
     if needed not in node.description.features:  # see `scheduler.filters`
@@ -215,7 +215,7 @@ def _has_shut_down(node: Node, snapshot: Snapshot) -> bool:
 
 
 def ingress_problems(
-    info: ClusterInfo, snapshot: Snapshot, lost: frozenset[str]
+    info: ClusterInfo, snapshot: Snapshot, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     """Yield the problems of floating addresses, and of hostnames that need HAProxy."""
     for floating in info.floating:
@@ -224,9 +224,9 @@ def ingress_problems(
         reports = {it.id: it.description.faults for it in known if it.state is not NodeState.DOWN}
         holders = {key for key in reports if Fault(FaultKind.ADDRESS_HELD, address) in reports[key]}
         not_held = Fault(FaultKind.ADDRESS_NOT_HELD, address)
-        if not holders and all(not_held in reports[key] for key in reports.keys() - lost):
+        if not holders and all(not_held in reports[key] for key in reports.keys() - unreachable):
             yield problem("address-without-holder", f"address {address}", address=address)
-        elif len(holders - lost) > 1:
+        elif len(holders - unreachable) > 1:
             yield problem("address-held-twice", f"address {address}", address=address)
     if routed := sorted({key for it in info.https if it.routing for key in it.services}):
         nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]

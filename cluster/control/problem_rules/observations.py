@@ -40,7 +40,7 @@ class Observations:
     """The size of the Raft group, which follows a promotion or demotion with a delay."""
 
 
-def lost_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
+def unreachable_nodes(snapshot: Snapshot, silent: frozenset[str]) -> frozenset[str]:
     """Return the IDs of the nodes that are down, or are silent without an announced restart."""
     return frozenset(
         node.id

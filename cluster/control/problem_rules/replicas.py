@@ -49,7 +49,7 @@ def replica_problems(
     slots: Slots,
     snapshot: Snapshot,
     seen: Observations,
-    lost: frozenset[str],
+    unreachable: frozenset[str],
     *,
     is_down: bool,
 ) -> Iterator[Diagnosis]:
@@ -57,7 +57,7 @@ def replica_problems(
     spec = service.spec
     filled = filled_count(spec, slots)
     for task, previous in slots:
-        if is_live(task) and task.node in lost:
+        if is_live(task) and task.node in unreachable:
             yield Diagnosis("replica-lost", task, "its node is not responding")
         elif seen.is_partial and (task.node != seen.node or not is_live(task)):
             continue  # a worker knows neither its status nor whether it was replaced elsewhere

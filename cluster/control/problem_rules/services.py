@@ -52,17 +52,19 @@ def _of_service(
 
 
 def service_problems(
-    service: Service, snapshot: Snapshot, seen: Observations, lost: frozenset[str]
+    service: Service, snapshot: Snapshot, seen: Observations, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     """Yield a service's problems. Replicas that have the same kind of problem share one."""
     spec = service.spec
     if spec.is_scheduled:
-        yield from _run_problems(service, snapshot, seen.now, lost)
+        yield from _run_problems(service, snapshot, seen.now, unreachable)
         return
     slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(tasks_with_predecessors)
     by_kind: dict[str, list[Diagnosis]] = {}
-    outage = _overdue_outage(service, snapshot, seen.now, lost)
-    for found in replica_problems(service, slots, snapshot, seen, lost, is_down=bool(outage)):
+    outage = _overdue_outage(service, snapshot, seen.now, unreachable)
+    for found in replica_problems(
+        service, slots, snapshot, seen, unreachable, is_down=bool(outage)
+    ):
         by_kind.setdefault(found.kind, []).append(found)
     if outage and outage.has_served:
         by_kind.pop("replica-slow", None)  # only a first start may be merely slow
@@ -92,11 +94,11 @@ def _located(task: Task, snapshot: Snapshot) -> str:
 
 
 def _overdue_outage(
-    service: Service, snapshot: Snapshot, now: float, lost: frozenset[str]
+    service: Service, snapshot: Snapshot, now: float, unreachable: frozenset[str]
 ) -> Outage | None:
     """Return a service's outage, if that has lasted longer than is normal during a change."""
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
-    if any(accepts_traffic(task) and task.node not in lost for task in tasks.values()):
+    if any(accepts_traffic(task) and task.node not in unreachable for task in tasks.values()):
         return None
     outage = service.outage or tasks.derive(estimated_outage)
     return outage if outage and elapsed_s(outage.since, now) > CHANGE_TIMEOUT_S else None
@@ -163,7 +165,7 @@ def unmounted_volume_problems(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _run_problems(
-    job: Service, snapshot: Snapshot, now: float, lost: frozenset[str]
+    job: Service, snapshot: Snapshot, now: float, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     """Yield the problems of a scheduled job's last run and of its current one."""
     runs = job.runs
@@ -173,7 +175,7 @@ def _run_problems(
         return
     is_waiting = task.status.state < TaskState.RUNNING
     timeout_s = CHANGE_TIMEOUT_S if task.status.error else SLOW_START_S
-    if task.node in lost:
+    if task.node in unreachable:
         yield _of_service("job-stuck", job, error="its node is not responding")
     elif is_waiting and elapsed_s(creation_time(task), now) > timeout_s:
         yield _of_service("job-stuck", job, task.status.reason, error=task.status.error)

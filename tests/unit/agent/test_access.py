@@ -62,7 +62,7 @@ def standalone(number: int, name: str, *, is_guest: bool = False) -> Endpoint:
 def sandbox(
     assigned: Assignment, *endpoints: Endpoint, stranded: tuple[Endpoint, ...] = ()
 ) -> Sandbox:
-    reading = DecodedRecords({B: ""}, {NET: endpoints}, lost={C: ""})
+    reading = DecodedRecords({B: ""}, {NET: endpoints}, stranded={C: ""})
     reading = replace(reading, stranded_endpoints={NET: stranded})
     planned = plan(PlanInputs(A, assigned, info(), assigned.tasks, reading=reading))
     assert planned is not None

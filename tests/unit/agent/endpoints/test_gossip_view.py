@@ -19,7 +19,7 @@ from cluster.agent.endpoints.gossip_view import (
     RecordReader,
     RestartCache,
     merge_cached,
-    with_lost,
+    with_dead,
 )
 from cluster.endpoint_records.records import INGRESS_SCOPE, Phase, encode
 from cluster.endpoint_records.tokens import Verifier, new_key
@@ -252,4 +252,4 @@ def test_records_show_which_nodes_owe_acknowledgments() -> None:
 
 def test_reading_forgets_networks_that_the_node_has_left() -> None:
     before = DecodedRecords(endpoints={"removed": (endpoint(B, 2),)})
-    assert with_lost(DecodedRecords(), {}, before).stranded_endpoints == {}
+    assert with_dead(DecodedRecords(), {}, before).stranded_endpoints == {}

@@ -65,10 +65,12 @@ def names(seen: PlanInputs) -> dict[str, list[str]]:
 
 
 def losing(
-    *endpoints: Endpoint, lost: dict[NodeId, str], words: tuple[Endpoint, ...]
+    *endpoints: Endpoint, stranded: dict[NodeId, str], words: tuple[Endpoint, ...]
 ) -> PlanInputs:
     seen = view(*endpoints, live={C: ""})
-    return replace(seen, reading=replace(seen.reading, lost=lost, stranded_endpoints={NET: words}))
+    return replace(
+        seen, reading=replace(seen.reading, stranded=stranded, stranded_endpoints={NET: words})
+    )
 
 
 def site(key: ServiceId, *, is_routed: bool = False) -> HttpsInfo:

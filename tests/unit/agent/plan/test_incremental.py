@@ -92,10 +92,10 @@ def with_random_records(rng: Random, reading: DecodedRecords) -> DecodedRecords:
     kept = [it for it in reading.endpoints.get(scope, ()) if rng.random() < 0.9]
     match rng.randrange(6):
         case 0:
-            lost = dict.fromkeys(rng.sample((B, C), rng.randrange(2)), "")
-            live = {node: "" for node in (B, C) if node not in lost}
+            stranded = dict.fromkeys(rng.sample((B, C), rng.randrange(2)), "")
+            live = {node: "" for node in (B, C) if node not in stranded}
             silent = frozenset(rng.sample((B, C), rng.randrange(2)))
-            return replace(reading, live=live, lost=lost, unresponsive=silent)
+            return replace(reading, live=live, stranded=stranded, unresponsive=silent)
         case 1:
             return replace(reading, stranded_endpoints={scope: (added,)})
         case _:

@@ -353,7 +353,7 @@ def test_gateway_address_outside_the_owners_subnet_is_ignored() -> None:
 
 
 def test_lost_node_keeps_its_routes_but_gets_no_new_connections() -> None:
-    made = planned(losing(endpoint(C, 3), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
+    made = planned(losing(endpoint(C, 3), stranded={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
     assert {p.index for p in made.peers} == {2, 3}
     (network,) = made.networks
     assert [str(r.address) for r in network.remotes] == ["10.0.1.12", "10.0.1.13"]
@@ -363,28 +363,28 @@ def test_lost_node_keeps_its_routes_but_gets_no_new_connections() -> None:
 
 
 def test_lost_node_gets_connections_when_no_other_replica_serves() -> None:
-    seen = losing(lost={B: "192.0.2.2"}, words=(endpoint(B, 2), endpoint(B, 4, Phase.DRAINING)))
+    seen = losing(stranded={B: "192.0.2.2"}, words=(endpoint(B, 2), endpoint(B, 4, Phase.DRAINING)))
     (network,) = planned(replace(seen, phases={ONE.id: Phase.STARTING})).networks
     assert network.services == (VirtualService(ip(VIP), (ip("10.0.1.12"),)),)
 
 
 def test_lost_node_keeps_its_tunnel_although_a_worker_claims_its_address() -> None:
-    seen = losing(lost={B: "192.0.2.2"}, words=(endpoint(B, 2),))
+    seen = losing(stranded={B: "192.0.2.2"}, words=(endpoint(B, 2),))
     made = planned(replace(seen, reading=replace(seen.reading, live={C: "192.0.2.2"})))
     assert [p.index for p in made.peers] == [2, 3]
     assert made.networks[0].remotes
 
 
 def test_live_node_takes_over_the_addresses_of_a_lost_node() -> None:
-    moved = planned(losing(endpoint(C, 2), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
+    moved = planned(losing(endpoint(C, 2), stranded={B: "192.0.2.2"}, words=(endpoint(B, 2),)))
     (remote,) = moved.networks[0].remotes
     assert remote.tunnel == ip("192.0.2.3")
     for words in (endpoint(B, 1), Endpoint(B, replace(record(2), address=ip("10.9.9.9")))):
-        assert not planned(losing(lost={B: "192.0.2.2"}, words=(words,))).networks[0].remotes
-    made = planned(losing(lost={B: "192.0.2.1"}, words=(endpoint(B, 2),)))
+        assert not planned(losing(stranded={B: "192.0.2.2"}, words=(words,))).networks[0].remotes
+    made = planned(losing(stranded={B: "192.0.2.1"}, words=(endpoint(B, 2),)))
     assert [p.index for p in made.peers] == [3]
     assert not made.networks[0].remotes
-    gone = losing(lost={NodeId("removed"): "192.0.2.9"}, words=())
+    gone = losing(stranded={NodeId("removed"): "192.0.2.9"}, words=())
     assert [p.index for p in planned(gone).peers] == [3]
 
 

@@ -36,13 +36,13 @@ def backends(seen: PlanInputs) -> list[str]:
     [
         (DecodedRecords(live={B: ""}), TrafficStatus.ACTIVE),
         (DecodedRecords(live={B: ""}, unresponsive=ONLY_B), TrafficStatus.AVOIDED),
-        (DecodedRecords(lost={B: ""}), TrafficStatus.AVOIDED),
+        (DecodedRecords(stranded={B: ""}), TrafficStatus.AVOIDED),
         (DecodedRecords(), TrafficStatus.DEAD),
         (
             DecodedRecords(live={B: ""}, unresponsive=ONLY_B, restarting=ONLY_B),
             TrafficStatus.ACTIVE,
         ),
-        (DecodedRecords(lost={B: ""}, restarting=ONLY_B), TrafficStatus.ACTIVE),
+        (DecodedRecords(stranded={B: ""}, restarting=ONLY_B), TrafficStatus.ACTIVE),
         (DecodedRecords(restarting=ONLY_B), TrafficStatus.DEAD),
     ],
 )
@@ -83,7 +83,7 @@ def test_dnsrr_name_omits_a_suspected_replica_but_tasks_name_keeps_it() -> None:
 
 
 def test_planned_restart_keeps_traffic_after_the_daemon_is_declared_dead() -> None:
-    seen = losing(endpoint(C, 3), lost={B: "192.0.2.2"}, words=(endpoint(B, 2),))
+    seen = losing(endpoint(C, 3), stranded={B: "192.0.2.2"}, words=(endpoint(B, 2),))
     seen = replace(seen, reading=replace(seen.reading, restarting=ONLY_B))
     assert overlay(seen) == overlay(view(endpoint(B, 2), endpoint(C, 3), live={B: "", C: ""}))
 

@@ -288,7 +288,8 @@ def test_floating_address_needs_exactly_one_candidate_as_holder(
     address, ids = "192.0.2.50", [NodeId(it) for it in "abc"]
     floating = FloatingInfo(FloatingAddress(address), (*ids[:2], NodeId("removed")))
     nodes = {
-        str(it): node_row(make_node(it, it, Role.WORKER), None, is_lost=it in dead) for it in ids
+        str(it): node_row(make_node(it, it, Role.WORKER), None, is_unreachable=it in dead)
+        for it in ids
     }
     reports = {
         it: NodeReport(Load(floating_addresses=["<b>", address if it in claims else ""]), {}, {})
