@@ -41,10 +41,12 @@ from cluster.model.task import Reason, guest_state
 from cluster.state.snapshot import Snapshot
 
 _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
+"""Faults of a service, which every node that proxies its requests may report."""
 _STORAGE_SYMPTOMS = (
     "replica-failed", "replica-restarted", "replica-unhealthy", "replica-slow", "replica-stuck",
     "service-down", "job-failed", "job-stuck",
 )  # fmt: skip
+"""Problems that faulty storage can cause, if their reason is one of `_STORAGE_REASONS`."""
 _STORAGE_REASONS = (Reason.NONE, Reason.EXITED, Reason.UNHEALTHY)
 
 
@@ -63,34 +65,46 @@ def find_problems(
         if not seen.is_partial:
             found += hostname_problems(snapshot)
             found += unmounted_volume_problems(snapshot)
-    for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
-        task = snapshot.tasks.get(TaskId(key))
-        if task and task.guest and should_run(task):
-            state = "lost" if task.node in unreachable else guest_state(task)
-            if state in ("lost", "disconnected"):
-                name = safe_identifier(task.service_name)
-                found.append(problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name))
+    found += _guest_problems(snapshot, unreachable)
     if seen.info is not None:
         found += ingress_problems(seen.info, snapshot, unreachable)
-    found = _with_storage_remedies(found)
-    wrong = (it for it in _merged(found, snapshot) if it.severity is not Severity.OK)
+    merged = _merged(_with_storage_remedies(found), snapshot)
+    # Some faults are mere facts, such as that a node holds a floating address.
+    wrong = [it for it in merged if it.severity is not Severity.OK]
     return sorted(wrong, key=lambda it: (it.severity is not Severity.ERROR, it.subject))
 
 
+def _guest_problems(snapshot: Snapshot, unreachable: frozenset[str]) -> Iterator[Problem]:
+    """Yield a problem for each guest that is disconnected, or whose node is unreachable."""
+    # A guest has no service, and is indexed under the ID of its task.
+    for key in snapshot.tasks.by_service.keys() - snapshot.services.keys():
+        task = snapshot.tasks.get(TaskId(key))
+        if task is None or task.guest is None or not should_run(task):
+            continue
+        state = "lost" if task.node in unreachable else guest_state(task)
+        if state in ("lost", "disconnected"):
+            name = safe_identifier(task.service_name)
+            yield problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name)
+
+
 def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem]:
-    """Turn the equal reports of several nodes about a service into one problem of that service."""
-    reports: dict[object, list[Problem]] = {}
-    for it in problems:
-        if it.kind in _OF_SERVICES:
-            reports.setdefault((it.kind, it.cause, it.services), []).append(it)
+    """Turn the equal reports of several nodes about a service into one problem of that service.
+
+    A single report stays a problem of its node, which may be at fault, or lie.
+    """
+    equal_reports: dict[object, list[Problem]] = {}
+    for found in problems:
+        if found.kind in _OF_SERVICES:
+            equal_reports.setdefault((found.kind, found.cause, found.services), []).append(found)
         else:
-            yield it
-    for first, *others in reports.values():
+            yield found
+    for reports in equal_reports.values():
+        first = reports[0]
         service = snapshot.services.get(ServiceId(first.services[0])) if first.services else None
-        if service is None or not others:
-            yield from (first, *others)
+        if service is None or len(reports) == 1:
+            yield from reports
         else:
-            cause = f"is reported by {1 + len(others)} nodes, each of which {first.cause}"
+            cause = f"is reported by {len(reports)} nodes, each of which {first.cause}"
             yield replace(first, subject=f"service {service.spec.name}", node="", cause=cause)
 
 
@@ -99,11 +113,11 @@ def _with_storage_remedies(problems: list[Problem]) -> list[Problem]:
 
     Its own remedy, such as a longer start period, would treat a symptom.
     """
-    of_storage = (it for it in problems if it.kind in STORAGE_FAULTS)
-    causes = {service: it for it in of_storage for service in it.services}
+    of_storage = (found for found in problems if found.kind in STORAGE_FAULTS)
+    cause_by_service = {service: cause for cause in of_storage for service in cause.services}
     explained: list[Problem] = []
-    for it in problems:
-        is_symptom = it.kind in _STORAGE_SYMPTOMS and it.reason in _STORAGE_REASONS
-        cause = causes.get(it.services[0]) if is_symptom else None
-        explained.append(it if cause is None else replace(it, remedy=cause.remedy))
+    for found in problems:
+        is_symptom = found.kind in _STORAGE_SYMPTOMS and found.reason in _STORAGE_REASONS
+        cause = cause_by_service.get(found.services[0]) if is_symptom else None
+        explained.append(found if cause is None else replace(found, remedy=cause.remedy))
     return explained

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from ipaddress import IPv4Network
 
 from cluster.consensus.members import is_majority
@@ -11,6 +12,7 @@ from cluster.control.liveness import NO_SESSION
 from cluster.control.problem_rules.observations import Observations, elapsed_s
 from cluster.control.slots import is_live
 from cluster.model.assignment import ClusterInfo
+from cluster.model.cluster import FloatingInfo
 from cluster.model.faults import (
     STORAGE_FAULTS,
     Fault,
@@ -41,15 +43,30 @@ from dataplane.addressing import gateway_subnet
 RECONNECT_S = 10.0
 """`CHANGE_TIMEOUT_S` for a missing session, whose loss a node notices only at a heartbeat."""
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
+"""Faults that keep a node out of its cluster, and so explain `Observations.error`."""
 _OF_ALL_TASKS = (FaultKind.DATA_PLANE_FAILED, FaultKind.FIREWALL_BLOCKS)
+"""Faults that affect every service on the reporting node, whatever their subject is."""
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
 
 
-def _of_node(
-    kind: str, node: str, name: str, services: Iterable[str] = (), /, **values: object
-) -> Problem:
-    name = safe_identifier(name)
-    return problem(kind, f"node {name}", node, tuple(services), node=name, node_id=node, **values)
+@dataclass(frozen=True, slots=True)
+class _NamedNode:
+    """The node that a problem is about. It need not be in the cluster state."""
+
+    id: str
+    name: str
+    """Untrusted, because a worker chooses its hostname."""
+
+    @staticmethod
+    def of(node: Node) -> _NamedNode:
+        return _NamedNode(node.id, node_name(node))
+
+    def problem(self, kind: str, services: Iterable[str] = (), /, **values: object) -> Problem:
+        """Return a problem of this node, which also shows in the rows of `services`."""
+        name = safe_identifier(self.name)
+        return problem(
+            kind, f"node {name}", self.id, tuple(services), node=name, node_id=self.id, **values
+        )
 
 
 def local_problems(
@@ -57,68 +74,79 @@ def local_problems(
 ) -> Iterator[Problem]:
     """Yield the local node's problems from its own data, which is newer than the managers'."""
     own = snapshot.nodes.get(NodeId(seen.node))
-    local = seen.node, node_name(own) if own else seen.hostname
-    yield from _reported(local, seen, snapshot, unreachable, seen.info)
-    is_explained = any(it.kind in _STOPPING_DAMAGE for it in seen.faults)
-    if seen.error and not is_explained:
-        yield _of_node("node-error", *local, error=seen.error)
-    if seen.lacks_leader:  # no service may look healthy on the basis of an outdated state
-        yield _of_node("no-leader", *local, snapshot.services)
-    elif (
+    local = _NamedNode(seen.node, node_name(own) if own else seen.hostname)
+    yield from _reported_problems(local, seen, snapshot, unreachable, seen.info)
+    is_error_explained = any(fault.kind in _STOPPING_DAMAGE for fault in seen.faults)
+    if seen.error and not is_error_explained:
+        yield local.problem("node-error", error=seen.error)
+    is_long_disconnected = (
         seen.disconnected_at is not None and elapsed_s(seen.disconnected_at, seen.now) > RECONNECT_S
-    ):
-        yield _of_node("no-manager", *local, snapshot.services if seen.is_partial else ())
+    )
+    # No service may look healthy on the basis of an outdated state. A manager's state does not
+    # depend on its session, but a worker's does.
+    if seen.lacks_leader:
+        yield local.problem("no-leader", snapshot.services)
+    elif is_long_disconnected:
+        yield local.problem("no-manager", snapshot.services if seen.is_partial else ())
 
 
-def _reported(
-    about: tuple[str, str],
+def _reported_problems(
+    reporter: _NamedNode,
     report: NodeDescription | Observations,
     snapshot: Snapshot,
     unreachable: frozenset[str],
     info: ClusterInfo | None,
 ) -> Iterator[Problem]:
-    """Yield the conditions and faults of the node whose ID and name are `about`."""
-    info = info or ClusterInfo(ClusterId(""))
-    ports = {"vxlan_port": info.data_path_port, "wireguard_port": info.encrypted_path_port}
+    """Yield the conditions and faults that a node reports about itself."""
     if report.conditions:
-        yield _of_node("low-resources", *about, shortages=describe_conditions(report.conditions))
-    yield from _storage_problems(about, report.faults, snapshot)
+        yield reporter.problem("low-resources", shortages=describe_conditions(report.conditions))
+    yield from _storage_problems(reporter, report.faults, snapshot)
     for fault in report.faults:
         if fault.kind in STORAGE_FAULTS:
             continue
         peer = snapshot.nodes.get(NodeId(fault.subject))
         if peer and (peer.id in unreachable or _NO_DATA_PLANE in peer.description.faults):
             continue  # that node's own problem is the cause, and not the link to it
-        affected = about[0] if fault.kind in _OF_ALL_TASKS else fault.subject
-        subject, services = _resolve(affected, snapshot)
-        if fault.kind is FaultKind.PORT_TAKEN:
-            services = [it.id for it in snapshot.services.values() if subject in _ports(it)]
-        service = snapshot.services.get(services[0]) if services else None
-        name = service.spec.name if service else "SERVICE"
-        subject = safe_identifier(subject)
-        kind: str = fault.kind
-        if peer and kind == FaultKind.LINK_BROKEN and may_nat_separate(info, about[0], peer.id):
-            kind = "nat-blocked"
-            ports["gossip_port"] = peer.gossip_port
-        yield _of_node(kind, *about, services, subject=subject, service=name, **ports)
+        yield _fault_problem(reporter, fault, peer, snapshot, info or ClusterInfo(ClusterId("")))
+
+
+def _fault_problem(
+    reporter: _NamedNode, fault: Fault, peer: Node | None, snapshot: Snapshot, info: ClusterInfo
+) -> Problem:
+    """Return the problem of one fault. `peer` is its subject, if that is a node."""
+    affected = reporter.id if fault.kind in _OF_ALL_TASKS else fault.subject
+    subject, services = _resolve(affected, snapshot)
+    if fault.kind is FaultKind.PORT_TAKEN:  # its subject is a port
+        services = [it.id for it in snapshot.services.values() if subject in _ports(it)]
+    service = snapshot.services.get(services[0]) if services else None
+    values: dict[str, object] = {
+        "subject": safe_identifier(subject),
+        "service": service.spec.name if service else "SERVICE",
+        "vxlan_port": info.data_path_port,
+        "wireguard_port": info.encrypted_path_port,
+    }
+    is_link_broken = fault.kind == FaultKind.LINK_BROKEN
+    if is_link_broken and peer and may_nat_separate(info, reporter.id, peer.id):
+        return reporter.problem("nat-blocked", services, gossip_port=peer.gossip_port, **values)
+    return reporter.problem(fault.kind, services, **values)
 
 
 def _storage_problems(
-    about: tuple[str, str], faults: Iterable[Fault], snapshot: Snapshot
+    reporter: _NamedNode, faults: Iterable[Fault], snapshot: Snapshot
 ) -> Iterator[Problem]:
     """Yield one problem for each kind of storage fault and mount point of a node."""
-    # A worker must not change the remedy of a service that it has no task of.
-    tasks = snapshot.tasks.by_node.get(NodeId(about[0]), NO_TASKS)
+    tasks = snapshot.tasks.by_node.get(NodeId(reporter.id), NO_TASKS)
     affected: dict[tuple[FaultKind, str], set[str]] = {}
     for fault in faults:
         if fault.kind not in STORAGE_FAULTS:
             continue
         service, mount_point = split_storage_subject(fault.subject)
         services = affected.setdefault((fault.kind, safe_identifier(mount_point)), set())
+        # A worker must not change the remedy of a service that it has no task of.
         if any(task.service == service for task in tasks.values()):
             services.add(service)
     for (kind, mount_point), services in affected.items():
-        yield _of_node(kind, *about, sorted(services), subject=mount_point)
+        yield reporter.problem(kind, sorted(services), subject=mount_point)
 
 
 def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:
@@ -146,26 +174,33 @@ def _services(tasks: Group) -> list[ServiceId]:
 def _liveness_problems(
     node: Node, snapshot: Snapshot, seen: Observations, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
-    about = node.id, node_name(node)
-    is_settled = (
-        not seen.is_partial and elapsed_s(node.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S
-    )
-    is_long_absent = not seen.is_partial and node.id in seen.long_absent
+    """Yield at most one problem of a node's state, and one of its part in Raft."""
+    named = _NamedNode.of(node)
+    # A worker knows neither the timestamps of other nodes nor all of their tasks.
+    has_whole_state = not seen.is_partial
+    # A join, a promotion or a daemon restart is no problem until it stalls.
+    is_settled = has_whole_state and elapsed_s(node.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S
+    is_long_absent = has_whole_state and node.id in seen.long_absent
+    has_joined_long_ago = elapsed_s(node.meta.created_at, seen.now) > CHANGE_TIMEOUT_S
+    is_join_stalled = is_settled and node.state is NodeState.UNKNOWN
+    is_restart_stalled = (is_settled or is_long_absent) and node.state is NodeState.DISCONNECTED
+
     if node.state is NodeState.DOWN:
-        yield _of_node("no-report" if node.id in seen.alive else "node-down", *about)
+        # If it still responds to gossip, only its way to the managers is broken.
+        yield named.problem("no-report" if node.id in seen.alive else "node-down")
     elif node.id in unreachable:
-        is_awaited = _is_needed_for_quorum(node, seen)
-        yield _of_node("node-unreachable", *about, snapshot.services if is_awaited else ())
-    elif node.message == NO_SESSION or (is_settled and node.state is NodeState.UNKNOWN):
-        yield _of_node("no-report", *about)
-    elif (is_settled or is_long_absent) and node.state is NodeState.DISCONNECTED:
-        yield _of_node("daemon-stopped", *about)
-    elif not seen.is_partial and _has_shut_down(node, snapshot):
-        yield _of_node("node-shut-down", *about)
-    elif is_long_absent and elapsed_s(node.meta.created_at, seen.now) > CHANGE_TIMEOUT_S:
-        yield _of_node("node-unreachable", *about)  # since before this daemon started
+        may_state_be_outdated = _is_needed_for_quorum(node, seen)
+        yield named.problem("node-unreachable", snapshot.services if may_state_be_outdated else ())
+    elif node.message == NO_SESSION or is_join_stalled:
+        yield named.problem("no-report")
+    elif is_restart_stalled:
+        yield named.problem("daemon-stopped")
+    elif has_whole_state and _has_shut_down(node, snapshot):
+        yield named.problem("node-shut-down")
+    elif is_long_absent and has_joined_long_ago:
+        yield named.problem("node-unreachable")  # since before this daemon started
     if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
-        yield _of_node("manager-unreachable", *about)
+        yield named.problem("manager-unreachable")
 
 
 def _is_needed_for_quorum(node: Node, seen: Observations) -> bool:
@@ -179,16 +214,16 @@ def node_problems(
     node: Node, snapshot: Snapshot, seen: Observations, unreachable: frozenset[str]
 ) -> Iterator[Problem]:
     """Yield the problems of a node's liveness, of its last report and of its features."""
-    about = node.id, node_name(node)
+    named = _NamedNode.of(node)
     yield from _liveness_problems(node, snapshot, seen, unreachable)
     if seen.is_partial or node.state is NodeState.DOWN:
         return  # its report is unknown or outdated
-    if node.id != seen.node:
-        yield from _reported(about, node.description, snapshot, unreachable, seen.info)
+    if node.id != seen.node:  # `local_problems` has the newer report of the local node
+        yield from _reported_problems(named, node.description, snapshot, unreachable, seen.info)
     is_encrypted = seen.info is not None and seen.info.is_ingress_encrypted
     needed = Feature.ENCRYPTION if is_encrypted else Feature.CLEAR_NETWORKS
     if needed not in node.description.features:  # see `scheduler.filters`
-        yield _of_node("no-encryption" if is_encrypted else "needs-encryption", *about)
+        yield named.problem("no-encryption" if is_encrypted else "needs-encryption")
 
 
 def overlap_problems(snapshot: Snapshot) -> Iterator[Problem]:
@@ -200,15 +235,17 @@ def overlap_problems(snapshot: Snapshot) -> Iterator[Problem]:
     networks = (it for it in snapshot.networks.values() if not it.spec.ingress)
     names = {it.subnet: network.spec.name for network in networks for it in network.subnets}
     for node, route, subnet in overlaps(nodes, names):
-        about = node.id, node_name(node)
-        yield _of_node("subnet-overlap", *about, route=route, subnet=subnet, network=names[subnet])
+        yield _NamedNode.of(node).problem(
+            "subnet-overlap", route=route, subnet=subnet, network=names[subnet]
+        )
     pool = IPv4Network(snapshot.cluster.gateway_pool)
     gateways = (str(gateway_subnet(it.index, pool)) for it in nodes if it.index)
     for node, route, subnet in overlaps(nodes, gateways):
-        yield _of_node("gateway-overlap", node.id, node_name(node), route=route, subnet=subnet)
+        yield _NamedNode.of(node).problem("gateway-overlap", route=route, subnet=subnet)
 
 
 def _has_shut_down(node: Node, snapshot: Snapshot) -> bool:
+    """Return whether a node has announced a shutdown, and no longer runs a task of a service."""
     tasks = snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
     running = (it for it in tasks if it.status.state is TaskState.RUNNING)
     return node.description.is_shutting_down and all(map(is_standalone, running))
@@ -219,17 +256,51 @@ def ingress_problems(
 ) -> Iterator[Problem]:
     """Yield the problems of floating addresses, and of hostnames that need HAProxy."""
     for floating in info.floating:
-        address = floating.spec.address
-        known = filter(None, map(snapshot.nodes.get, floating.candidates))
-        reports = {it.id: it.description.faults for it in known if it.state is not NodeState.DOWN}
-        holders = {key for key in reports if Fault(FaultKind.ADDRESS_HELD, address) in reports[key]}
-        not_held = Fault(FaultKind.ADDRESS_NOT_HELD, address)
-        if not holders and all(not_held in reports[key] for key in reports.keys() - unreachable):
-            yield problem("address-without-holder", f"address {address}", address=address)
-        elif len(holders - unreachable) > 1:
-            yield problem("address-held-twice", f"address {address}", address=address)
-    if routed := sorted({key for it in info.https if it.routing for key in it.services}):
-        nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
-        is_served = any(node.has_haproxy for node in nodes)
-        kind, services = ("haproxy-missing", []) if is_served else ("haproxy-nowhere", routed)
-        yield from (_of_node(kind, n.id, n.hostname, services) for n in nodes if not n.has_haproxy)
+        yield from _address_problems(floating, snapshot, unreachable)
+    yield from _haproxy_problems(info)
+
+
+def _address_problems(
+    floating: FloatingInfo, snapshot: Snapshot, unreachable: frozenset[str]
+) -> Iterator[Problem]:
+    """Yield a problem if no node holds a floating address, or if several do."""
+    address = floating.spec.address
+    holders: set[str] = set()
+    deniers: set[str] = set()
+    candidates: set[str] = set()
+    for node_id in floating.candidates:
+        node = snapshot.nodes.get(node_id)
+        if node is None or node.state is NodeState.DOWN:
+            continue  # its report is unknown or outdated
+        candidates.add(node.id)
+        if Fault(FaultKind.ADDRESS_HELD, address) in node.description.faults:
+            holders.add(node.id)
+        if Fault(FaultKind.ADDRESS_NOT_HELD, address) in node.description.faults:
+            deniers.add(node.id)
+    # A candidate that has reported nothing yet may be about to take the address.
+    have_all_denied = candidates - unreachable <= deniers
+    # An unreachable holder cannot withdraw its report, although another node has taken over.
+    reachable_holders = holders - unreachable
+    if not holders and have_all_denied:
+        yield problem("address-without-holder", f"address {address}", address=address)
+    elif len(reachable_holders) > 1:
+        yield problem("address-held-twice", f"address {address}", address=address)
+
+
+def _haproxy_problems(info: ClusterInfo) -> Iterator[Problem]:
+    """Yield a problem for each node that terminates TLS without HAProxy, if a hostname needs it."""
+    routed = sorted(
+        {service for route in info.https if route.routing for service in route.services}
+    )
+    if not routed:
+        return
+    nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    is_served_elsewhere = any(node.has_haproxy for node in nodes)
+    for node in nodes:
+        if node.has_haproxy:
+            continue
+        named = _NamedNode(node.id, node.hostname)
+        if is_served_elsewhere:  # it passes the connections on, so no service is affected
+            yield named.problem("haproxy-missing")
+        else:
+            yield named.problem("haproxy-nowhere", routed)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.control.problem_rules.observations import Observations, elapsed_s
@@ -18,7 +18,14 @@ from cluster.state.tasks import Group
 
 SLOW_START_S = 300.0
 """`CHANGE_TIMEOUT_S` for a task that starts without an error, while other replicas serve."""
-Slots = list[tuple[Task, Task | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """A task that represents its slot, and the task that preceded it there."""
+
+    task: Task
+    previous: Task | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,22 +38,24 @@ class Diagnosis:
     reason: Reason = Reason.NONE
 
 
-def tasks_with_predecessors(tasks: Group) -> Slots:
+def current_replicas(tasks: Group) -> list[Replica]:
     """Return each live task, or else its slot's last task, with the task that preceded it."""
-    slots: dict[SlotKey, Slots] = {}
+    histories: dict[SlotKey, list[Replica]] = {}
     for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):
-        earlier = slots.setdefault(slot_key(task), [])
-        earlier.append((task, earlier[-1][0] if earlier else None))
-    found: Slots = []
-    for pairs in slots.values():
-        pairs.sort(key=lambda pair: should_run(pair[0]))  # a canceled successor does not count
-        found += [(task, previous) for task, previous in pairs if is_live(task)] or pairs[-1:]
+        history = histories.setdefault(slot_key(task), [])
+        history.append(Replica(task, previous=history[-1].task if history else None))
+    found: list[Replica] = []
+    for history in histories.values():
+        # Tasks that should run go last, so that a canceled successor does not represent the slot.
+        history.sort(key=lambda replica: should_run(replica.task))
+        live = [replica for replica in history if is_live(replica.task)]
+        found += live or [history[-1]]
     return found
 
 
 def replica_problems(
     service: Service,
-    slots: Slots,
+    replicas: Sequence[Replica],
     snapshot: Snapshot,
     seen: Observations,
     unreachable: frozenset[str],
@@ -55,8 +64,9 @@ def replica_problems(
 ) -> Iterator[Diagnosis]:
     """Diagnose a service's replicas. `is_down` tells whether it has an overdue outage."""
     spec = service.spec
-    filled = filled_count(spec, slots)
-    for task, previous in slots:
+    filled = filled_count(spec, replicas)
+    for replica in replicas:
+        task, previous = replica.task, replica.previous
         if is_live(task) and task.node in unreachable:
             yield Diagnosis("replica-lost", task, "its node is not responding")
         elif seen.is_partial and (task.node != seen.node or not is_live(task)):
@@ -65,12 +75,18 @@ def replica_problems(
             age_s = elapsed_s(_waiting_since(task, snapshot), seen.now)
             if found := _diagnose(spec, task, previous, age_s, is_down=is_down):
                 yield found
-        elif _has_crashed(spec, task) and (
-            task.node in EligibleNodes(snapshot).usable(spec.task.placement)
-            if spec.mode.is_global
-            else filled < spec.replicas
-        ):
+        elif _has_crashed(spec, task) and _is_still_wanted(spec, task, filled, snapshot):
             yield _failure(task)
+
+
+def _is_still_wanted(spec: ServiceSpec, ended: Task, filled: int, snapshot: Snapshot) -> bool:
+    """Return whether the service lacks the replica of an ended task, given its `filled_count`.
+
+    Otherwise, an old failure would remain a problem after a scale-down or a drain.
+    """
+    if spec.mode.is_global:
+        return ended.node in EligibleNodes(snapshot).usable(spec.task.placement)
+    return filled < spec.replicas
 
 
 def _waiting_since(task: Task, snapshot: Snapshot) -> float:
@@ -101,12 +117,15 @@ def _has_crashed(spec: ServiceSpec, task: Task) -> bool:
     return has_failed(task) or (state is TaskState.COMPLETE and spec.purpose is Purpose.SERVER)
 
 
-def filled_count(spec: ServiceSpec, slots: Slots) -> int:
+def filled_count(spec: ServiceSpec, replicas: Iterable[Replica]) -> int:
     """Return the number of tasks that are live, or have completed as they should."""
-    return sum(
-        is_live(task) or (task.status.state is TaskState.COMPLETE and not _has_crashed(spec, task))
-        for task, _ in slots
-    )
+    count = 0
+    for replica in replicas:
+        task = replica.task
+        has_succeeded = task.status.state is TaskState.COMPLETE and not _has_crashed(spec, task)
+        if is_live(task) or has_succeeded:
+            count += 1
+    return count
 
 
 def _failure(task: Task) -> Diagnosis:

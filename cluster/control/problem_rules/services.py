@@ -12,10 +12,10 @@ from cluster.control.problem_rules.observations import Observations, elapsed_s
 from cluster.control.problem_rules.replicas import (
     SLOW_START_S,
     Diagnosis,
-    Slots,
+    Replica,
+    current_replicas,
     filled_count,
     replica_problems,
-    tasks_with_predecessors,
 )
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import accepts_traffic, creation_time, exited_replicas, should_run
@@ -59,16 +59,16 @@ def service_problems(
     if spec.is_scheduled:
         yield from _run_problems(service, snapshot, seen.now, unreachable)
         return
-    slots = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(tasks_with_predecessors)
+    replicas = snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(current_replicas)
     by_kind: dict[str, list[Diagnosis]] = {}
     outage = _overdue_outage(service, snapshot, seen.now, unreachable)
     for found in replica_problems(
-        service, slots, snapshot, seen, unreachable, is_down=bool(outage)
+        service, replicas, snapshot, seen, unreachable, is_down=bool(outage)
     ):
         by_kind.setdefault(found.kind, []).append(found)
     if outage and outage.has_served:
         by_kind.pop("replica-slow", None)  # only a first start may be merely slow
-        if not _is_outage_explained(by_kind, slots, snapshot):
+        if not _is_outage_explained(by_kind, replicas, snapshot):
             yield _outage_problem(service, snapshot)
     for first, *others in by_kind.values():
         replica = _located(first.task, snapshot)
@@ -81,9 +81,10 @@ def service_problems(
     yield from _setting_problems(service, snapshot, seen.now)
     if spec.purpose is Purpose.UNKNOWN and (exited := exited_replicas(snapshot, service)):
         yield _of_service("purpose-unknown", service, replica=replica_name(exited[0]))
-    is_settled = elapsed_s(service.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S and not by_kind
-    missing = spec.replicas - filled_count(spec, slots)
-    if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled:
+    # The last resort, for a gap that neither a recent change nor a replica's problem explains.
+    is_settled = elapsed_s(service.meta.updated_at, seen.now) > CHANGE_TIMEOUT_S
+    missing = spec.replicas - filled_count(spec, replicas)
+    if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled and not by_kind:
         yield _of_service("replicas-missing", service, count=missing)
 
 
@@ -104,13 +105,17 @@ def _overdue_outage(
     return outage if outage and elapsed_s(outage.since, now) > CHANGE_TIMEOUT_S else None
 
 
-def _is_outage_explained(kinds: Iterable[str], slots: Slots, snapshot: Snapshot) -> bool:
+def _is_outage_explained(
+    kinds: Iterable[str], replicas: Iterable[Replica], snapshot: Snapshot
+) -> bool:
     """Return whether a replica has an error, given the kinds of the replicas' diagnoses."""
-    for task, _ in slots:
+    for replica in replicas:
+        task = replica.task
         node = snapshot.nodes.get(task.node) if task.node else None
         if node and Fault(FaultKind.NOT_LISTENING, task.id) in node.description.faults:
             return True
-    return any(KINDS[kind][0] is Severity.ERROR for kind in kinds)
+    descriptions = (KINDS[kind] for kind in kinds)
+    return any(severity is Severity.ERROR for severity, _cause, _remedy in descriptions)
 
 
 def _outage_problem(service: Service, snapshot: Snapshot) -> Problem:
@@ -190,9 +195,10 @@ def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Itera
         is_over = status.state is UpdateState.ROLLBACK_COMPLETED
         if not is_over or elapsed_s(status.completed_at, now) < RECENT_S:
             yield _of_service(_UPDATES[status.state], service)
-    for it in acme_certificates(service.spec.https, snapshot, now):
-        if (kind := f"certificate-{it.state(now)}") in KINDS:
-            yield _of_service(kind, service, hostname=it.name, error=it.error)
+    for certificate in acme_certificates(service.spec.https, snapshot, now):
+        kind = f"certificate-{certificate.state(now)}"
+        if kind in KINDS:  # the other states are no problem
+            yield _of_service(kind, service, hostname=certificate.name, error=certificate.error)
     https = service.spec.https
     if https and https.dns_validated_names and (lacking := managers_without_dns_hook(snapshot)):
         managers = ", ".join(map(safe_identifier, lacking))
