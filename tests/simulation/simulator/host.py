@@ -346,11 +346,10 @@ class _SimulatedFlows(FlowHistory):
         super().__init__(machine.config.run_root, None, dns.lookups, machine.now)
         self._driver = machine.driver
 
-    async def _read(
+    async def _read_sandbox(
         self, plan: NodePlan, sandbox: Sandbox, *, with_open: bool
-    ) -> dict[str, SandboxFlows]:
-        flows = self._driver.flows
-        return {sandbox.id: flows[sandbox.id]} if sandbox.id in flows else {}
+    ) -> SandboxFlows | None:
+        return self._driver.flows.get(sandbox.id)
 
 
 class _ZeroMeter:
