@@ -40,6 +40,8 @@ INIT = "/sbin/docker-init"
 """Path at which the init program is mounted in a container, as in Docker."""
 ETC_FILES = ("resolv.conf", "hosts", "hostname")
 """Names of the files that are generated for each task and bind-mounted into its /etc."""
+_TERMINAL_TYPE = ("TERM", "xterm")
+"""The default for a process with a terminal. Without it, curses programs refuse to start."""
 _RESTRICTED_OPTIONS = ("nosuid", "noexec", "nodev")
 _MASKED = (
     "/proc/acpi",
@@ -165,10 +167,15 @@ def to_exec_config(
         image: Configuration of the task's image, which can also set HOME.
     """
     launch = to_shim_config(config, run_spec)
+    declared = dict((*image.environment, *run_spec.environment))
+    if "TERM" not in declared:  # it follows the command's terminal, not the task's
+        launch.environment = tuple(it for it in launch.environment if it != _TERMINAL_TYPE)
+        if spec.has_tty:
+            launch.environment += (_TERMINAL_TYPE,)
     if spec.user:
         launch.user = spec.user
         launch.groups = run_spec.options.groups
-        if "HOME" not in dict((*image.environment, *run_spec.environment)):
+        if "HOME" not in declared:
             launch.environment = tuple(it for it in launch.environment if it[0] != "HOME")
     launch.root = ""
     launch.arguments = spec.command
@@ -204,6 +211,7 @@ def _process(run_spec: RunSpec, image: ImageConfig, user: User, *, has_init: boo
         "PATH": DEFAULT_PATH,
         "HOSTNAME": prepare.hostname(run_spec),
         "HOME": user.home,
+        **dict([_TERMINAL_TYPE] if run_spec.options.has_tty else []),
         **dict(image.environment),
         **dict(run_spec.environment),
     }

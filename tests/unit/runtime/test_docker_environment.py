@@ -1,0 +1,24 @@
+"""Details of Docker's container environment on which programs depend."""
+
+from __future__ import annotations
+
+import pytest
+
+from cluster.model.container import ContainerOptions, Mount, MountKind
+from tests.support.prerequisites import OTHER_USERS, requires
+from tests.unit.runtime.harness import KINDS, Harness
+
+pytestmark = requires(OTHER_USERS)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_only_a_process_with_a_terminal_gets_term(harness: Harness, kind: str) -> None:
+    show = "echo ${TERM-unset}"
+    with_tty = ContainerOptions(has_tty=True)
+    assert (await harness.run(kind, show)).split() == ["unset"]
+    assert (await harness.run(kind, show, options=with_tty)).split() == ["xterm"]
+    task = await harness.start(kind, options=with_tty)
+    assert (await harness.execute(task, show)).split() == ["unset"]
+    assert (await harness.execute(task, show, has_tty=True)).split() == ["xterm"]
+    task = await harness.start(kind, environment=(("TERM", "vt100"),))
+    assert (await harness.execute(task, show, has_tty=True)).split() == ["vt100"]
