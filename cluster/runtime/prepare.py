@@ -47,9 +47,13 @@ _USER = "user.json"
 _HOSTNAME_LENGTH = 12
 """Length of the task ID prefix that is the default hostname, as in Docker."""
 _RESOLV_CONF_BYTES_MAX = 1 << 16
-_LOCALHOST = """\
+_STANDARD_HOSTS = """\
 127.0.0.1\tlocalhost
 ::1\tlocalhost ip6-localhost ip6-loopback
+fe00::0\tip6-localnet
+ff00::0\tip6-mcastprefix
+ff02::1\tip6-allnodes
+ff02::2\tip6-allrouters
 """
 
 
@@ -251,10 +255,10 @@ def etc_files(run_spec: RunSpec) -> dict[str, str]:
 
     `resolv.conf` is omitted if the task has no DNS server.
     """
-    hosts = [f"{address}\t{name}\n" for address, name in run_spec.init_hosts]
+    hosts = [f"{address}\t{_names(name, run_spec)}\n" for address, name in run_spec.init_hosts]
     files = {
         "hostname": f"{hostname(run_spec)}\n",
-        "hosts": _LOCALHOST + "".join(hosts),
+        "hosts": _STANDARD_HOSTS + "".join(hosts),
     }
     if run_spec.dns_servers:
         lines = [f"nameserver {server}" for server in run_spec.dns_servers]
@@ -264,6 +268,15 @@ def etc_files(run_spec: RunSpec) -> dict[str, str]:
             lines.append(" ".join(["options", *run_spec.dns_options]))
         files["resolv.conf"] = _with_checksum("\n".join(lines) + "\n")
     return files
+
+
+def _names(name: str, run_spec: RunSpec) -> str:
+    """Return the names of a line of /etc/hosts, which include the short form of the hostname.
+
+    Erlang, for example, does not start unless the output of `hostname -s` resolves.
+    """
+    short_name, has_domain, _ = name.partition(".")
+    return f"{name} {short_name}" if has_domain and name == hostname(run_spec) else name
 
 
 def _with_checksum(settings: str) -> str:

@@ -22,3 +22,12 @@ async def test_only_a_process_with_a_terminal_gets_term(harness: Harness, kind: 
     assert (await harness.execute(task, show, has_tty=True)).split() == ["xterm"]
     task = await harness.start(kind, environment=(("TERM", "vt100"),))
     assert (await harness.execute(task, show, has_tty=True)).split() == ["vt100"]
+
+
+async def test_hosts_file_has_the_short_hostname_and_the_ipv6_names(harness: Harness) -> None:
+    hosts = (("10.0.0.5", "mq.example.org"), ("192.0.2.1", "other.example.org"))
+    text = await harness.run(
+        "container", "cat /etc/hosts", hostname="mq.example.org", init_hosts=hosts
+    )
+    assert text.endswith("10.0.0.5\tmq.example.org mq\n192.0.2.1\tother.example.org\n")
+    assert "ff02::1\tip6-allnodes\n" in text
