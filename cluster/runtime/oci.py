@@ -99,7 +99,7 @@ def configuration(
     groups = [*user.groups, *prepare.device_groups(run_spec, directory)]
     user = User(user.uid, user.gid, groups, user.home)
     all_mounts = [
-        *_without(mounts, _mounts(directory)),
+        *_without(mounts, _mounts(directory, is_read_only=options.is_read_only)),
         *(_own_mount(directory, number, mount) for number, mount in enumerate(mounts)),
         *_file_mounts(directory, [file.path for file in run_spec.files]),
         *([_mount(INIT, "bind", init, "bind", "ro")] if init else ()),
@@ -243,9 +243,10 @@ def _limit(value: int) -> int:
     return _NO_LIMIT if value < 0 else value
 
 
-def _mounts(directory: Path) -> list[Json]:
+def _mounts(directory: Path, *, is_read_only: bool) -> list[Json]:
+    access = ("ro",) if is_read_only else ()
     etc = [
-        _mount(f"/etc/{name}", "bind", str(directory / name), "bind", "rprivate")
+        _mount(f"/etc/{name}", "bind", str(directory / name), "bind", "rprivate", *access)
         for name in ETC_FILES
         if (directory / name).exists()
     ]

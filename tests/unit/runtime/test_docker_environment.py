@@ -31,3 +31,13 @@ async def test_hosts_file_has_the_short_hostname_and_the_ipv6_names(harness: Har
     )
     assert text.endswith("10.0.0.5\tmq.example.org mq\n192.0.2.1\tother.example.org\n")
     assert "ff02::1\tip6-allnodes\n" in text
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+async def test_files_in_etc_are_as_writable_as_the_root(
+    harness: Harness, is_read_only: bool
+) -> None:
+    script = "for it in hosts hostname resolv.conf; do (: >>/etc/$it) 2>/dev/null && echo yes; done"
+    options = ContainerOptions(is_read_only=is_read_only)
+    shown = await harness.run("container", script, options=options, dns_servers=("127.0.0.11",))
+    assert shown.count("yes") == (0 if is_read_only else 3)
