@@ -67,6 +67,10 @@ _KEYCTL_AND_SECCOMP = {"x86_64": (250, 317), "ppc64le": (271, 358), "s390x": (28
 """Numbers of keyctl and seccomp by architecture. Newer architectures use `_GENERIC`."""
 _GENERIC = (219, 277)
 _KEYCTL_JOIN_SESSION_KEYRING = 1
+_RT_SIGACTION = {"x86_64": 13, "ppc64le": 173, "s390x": 174}.get(os.uname().machine, 134)
+_SIGACTION_BYTES, _SIGSET_BYTES = 32, 8
+"""Sizes of the kernel's `struct sigaction` and `sigset_t`. A zeroed struct selects SIG_DFL."""
+_RESERVED_SIGNALS = (32, 33)
 _TIMEX_BYTES, _TIME_ERROR = 208, 5
 """Size of `struct timex`, and the unsynchronized clock state. A zeroed struct only queries."""
 _SECCOMP_SET_MODE_FILTER = 1
@@ -321,6 +325,17 @@ def set_capabilities(mask: int) -> None:
 def is_clock_synchronized() -> bool:
     """Return whether the kernel reports the system clock as synchronized, for example by NTP."""
     return int(_libc.adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))) != _TIME_ERROR
+
+
+def reset_reserved_signals() -> None:
+    """Restore the default action of the signals that glibc reserves (nptl(7)).
+
+    Its posix_spawn(3) leaves them ignored, and its sigaction(2) refuses to change them. Call this
+    before the process has threads.
+    """
+    default = bytes(_SIGACTION_BYTES)
+    for number in _RESERVED_SIGNALS:
+        _call("rt_sigaction", _RT_SIGACTION, number, default, None, _SIGSET_BYTES)
 
 
 def join_new_session_keyring() -> None:

@@ -64,6 +64,7 @@ def serve(control: socket.socket) -> None:
     """Fork a shim or an exec server for each request on `control`, until the daemon closes it."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the children
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the daemon handles Ctrl-C
+    syscalls.reset_reserved_signals()  # tasks would inherit them
     os.chdir("/")
     os.closerange(3, resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # inherited from the daemon
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -41,3 +41,11 @@ async def test_files_in_etc_are_as_writable_as_the_root(
     options = ContainerOptions(is_read_only=is_read_only)
     shown = await harness.run("container", script, options=options, dns_servers=("127.0.0.11",))
     assert shown.count("yes") == (0 if is_read_only else 3)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_no_signal_is_ignored(harness: Harness, kind: str) -> None:
+    show = "exec grep SigIgn /proc/self/status"
+    none = f"SigIgn:\t{0:016}\n"
+    assert await harness.run(kind, show) == none
+    assert await harness.execute(await harness.start(kind), show) == none
