@@ -139,6 +139,9 @@ def _restrict_mounts(pid: int) -> None:
     # In a user namespace, crun binds the host's device files instead of creating new ones.
     for device in filter(os.path.ismount, binds.SAFE_DEVICES):
         syscalls.make_read_only(device)
+    # crun 1.8 gives standard input to the task's user, even if that is the container's /dev/null.
+    with contextlib.suppress(OSError):  # it is the host's, and has kept its owner
+        os.chown(os.devnull, 0, 0, follow_symlinks=False)
 
 
 def _listen(bundle: str) -> socket.socket:

@@ -49,3 +49,7 @@ async def test_no_signal_is_ignored(harness: Harness, kind: str) -> None:
     none = f"SigIgn:\t{0:016}\n"
     assert await harness.run(kind, show) == none
     assert await harness.execute(await harness.start(kind), show) == none
+
+
+async def test_null_device_belongs_to_root(harness: Harness) -> None:
+    assert await harness.run("container", "stat -c %u:%g /dev/null", user="1000:1000") == "0:0\n"
