@@ -32,10 +32,12 @@ from cluster.model.task import Reason
 from cluster.runtime import oci, prepare
 from cluster.runtime.base import ExecSpec, RunSpec, TaskRuntimeError, ignore
 from cluster.runtime.id_map import unmapped_user_error
+from cluster.runtime.shim.binds import IMAGE_MODE
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.rootfs import is_kernel_path
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
+from cluster.volumes.plan import MountPoint
 
 _INITS = ("docker-init", "tini-static", "catatonit")
 """Statically linked init programs, which forward signals and reap zombies in any image."""
@@ -204,10 +206,11 @@ class ContainerDriver:
                 "node"
             )
         mounts = prepare.load_mounts(directory)
+        user = _user(run_spec, image, directory)
         configuration = oci.configuration(
             run_spec,
             image.config,
-            _user(run_spec, image, directory),
+            user,
             mounts=mounts,
             directory=directory,
             sandbox=sandbox,
@@ -222,7 +225,7 @@ class ContainerDriver:
             layers=image.layers,
             console=prepare.console(run_spec),
             log_bytes_max=prepare.log_bytes_max(run_spec),
-            mounts=prepare.shim_mounts(mounts),
+            mounts=prepare.shim_mounts([_with_default_mode(it, user) for it in mounts]),
             files=prepare.shim_files(run_spec),
             arguments=_runtime(),
             environment=(("PATH", os.environ.get("PATH", os.defpath)),),
@@ -260,6 +263,19 @@ def image_of(directory: Path, record: str = IMAGE) -> Image | None:
 def _decode_image(record: bytes) -> Image:
     """Decode a record once for all health checks and listings of the tasks that share it."""
     return msgspec.json.decode(record, type=Image)
+
+
+def _with_default_mode(mount: MountPoint, user: User) -> MountPoint:
+    """Let a tmpfs without a mode take that of the image's directory, as in runc.
+
+    sshd and logrotate, for example, reject a directory that everyone can write to. A tmpfs belongs
+    to root, so it keeps mode 1777 for any other user, who could otherwise not write to it.
+    """
+    is_tmpfs = not mount.source
+    has_mode = any(option.startswith("mode=") for option in mount.options)
+    if not is_tmpfs or has_mode or user.uid != 0 or is_kernel_path(mount.target):
+        return mount
+    return replace(mount, options=(*mount.options, IMAGE_MODE))
 
 
 def _runtime() -> tuple[str, ...]:

@@ -16,8 +16,6 @@ from cluster.linux.mount_table import is_in
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.stack.image_volumes import enclosing_volume
 
-_TMPFS_MODE = 0o1777
-
 
 @dataclass(frozen=True, slots=True)
 class DeviceGrant:
@@ -102,7 +100,7 @@ def with_volumes_of(
 
 
 def _tmpfs_options(mount: Mount) -> tuple[str, ...]:
-    options = [f"mode={mount.mode or _TMPFS_MODE:o}"]
+    options = [f"mode={mount.mode:o}"] if mount.mode else []
     if mount.size_bytes:
         options.append(f"size={mount.size_bytes}")
     if mount.is_executable:

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from cluster.linux import syscalls
 from cluster.linux.syscalls import CLONE_NEWCGROUP, CLONE_NEWNS, MNT_DETACH, MS_REC, MS_SLAVE
 from cluster.runtime.shim import binds, isolation, secret_mounts, terminal
-from cluster.runtime.shim.config import ShimConfig
+from cluster.runtime.shim.config import Mounts, ShimConfig
 from cluster.runtime.shim.environment import (
     CGROUP_ROOT,
     MTAB,
@@ -241,18 +241,32 @@ def _mount(config: ShimConfig, bundle: str) -> None:
         syscalls.mount("cgroup2", CGROUP_ROOT, "cgroup2", RESTRICTED_FLAGS)
     with open(f"{bundle}/config.json", "wb") as file:
         file.write(config.container)
-    binds.stage(config.mounts, config.files, f"{bundle}/{MOUNTS}")
-    if config.files:
-        secret_mounts.stage(config.files, f"{bundle}/{FILES}")
     root = f"{bundle}/rootfs"
     os.makedirs(root)
     if not mount_image(config.layers, root, config.layer, is_volatile=config.is_volatile):
         raise OSError(0, "failed to mount the writable layer with overlayfs", config.layer)
     _replace_kernel_directories(root)
+    binds.stage(_with_image_modes(config.mounts, root), config.files, f"{bundle}/{MOUNTS}")
+    if config.files:
+        secret_mounts.stage(config.files, f"{bundle}/{FILES}")
     with_mtab = all(target != MTAB for target, *_ in (*config.mounts, *config.files))
     _in_child(lambda: create_docker_files(root, with_mtab=with_mtab))
     for target, *_ in config.mounts:
         resolve_mount_target(root, target)
+
+
+def _with_image_modes(mounts: Mounts, root: str) -> Mounts:
+    """Replace the option `IMAGE_MODE` with the mode of the target in `root`, if that exists."""
+    replaced: list[tuple[str, ...]] = []
+    for target, source, words, *hidden in mounts:
+        options = words.split(",")
+        if binds.IMAGE_MODE in options:
+            options.remove(binds.IMAGE_MODE)
+            with contextlib.suppress(OSError):
+                mode = os.lstat(resolve_mount_target(root, target)).st_mode
+                options.append(f"mode={stat.S_IMODE(mode):o}")
+        replaced.append((target, source, ",".join(options), *hidden))
+    return tuple(replaced)
 
 
 def _replace_kernel_directories(root: str) -> None:

@@ -53,3 +53,24 @@ async def test_no_signal_is_ignored(harness: Harness, kind: str) -> None:
 
 async def test_null_device_belongs_to_root(harness: Harness) -> None:
     assert await harness.run("container", "stat -c %u:%g /dev/null", user="1000:1000") == "0:0\n"
+
+
+@pytest.mark.parametrize(
+    ("user", "modes"), [("0", "755 1777 700 750 1777"), ("1000", "1777 1777 700 1777 1777")]
+)
+async def test_tmpfs_has_the_mode_of_the_images_directory_for_root(
+    harness: Harness, user: str, modes: str
+) -> None:
+    for name, mode in {"run": 0o755, "own": 0o755, "ro": 0o750, "dev/shm": 0o755}.items():
+        (harness.root / name).mkdir(parents=True)
+        (harness.root / name).chmod(mode)
+    (harness.root / "link").symlink_to("/run")
+    mounts = (
+        Mount(MountKind.TMPFS, "/link"),
+        Mount(MountKind.TMPFS, "/new"),
+        Mount(MountKind.TMPFS, "/own", mode=0o700),
+        Mount(MountKind.TMPFS, "/ro", is_read_only=True),
+        Mount(MountKind.TMPFS, "/dev/shm"),  # noqa: S108
+    )
+    script = "echo $(stat -c %a /run /new /own /ro /dev/shm)"
+    assert await harness.run("container", script, user=user, mounts=mounts) == f"{modes}\n"

@@ -41,7 +41,7 @@ def show(points: tuple[MountPoint, ...]) -> list[str]:
                 Mount(MountKind.TMPFS, "/cache"),
                 Mount(MountKind.TMPFS, "/t", size_bytes=9, mode=0o700, is_read_only=True),
             ],
-            ["/cache <-  mode=1777", "/t <-  mode=700,size=9,ro"],
+            ["/cache <-  ", "/t <-  mode=700,size=9,ro"],
         ),
     ],
 )
