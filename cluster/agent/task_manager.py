@@ -55,6 +55,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, NodeId, TaskId
+from cluster.model.labels import ServiceSettings
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import (
     NODE_RESTARTED,
@@ -424,6 +425,11 @@ class TaskManager:
     def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
         """See `TaskContext`."""
         return self._tasks.declared_ports(task)
+
+    def service_settings(self, task: Task) -> ServiceSettings:
+        """See `TaskContext`."""
+        service = self._tasks.service_of(task)
+        return task.service_settings if service is None else service.settings
 
     def stop_delay(self, local: LocalTask) -> StopDelay:
         """See `TaskContext`."""

@@ -27,7 +27,7 @@ from cluster.control.derived_jobs import interrupt_parent
 from cluster.control.moves import must_leave
 from cluster.control.replacement import Replacements
 from cluster.control.restart import SELF_TERMINATED
-from cluster.control.rollout import Rollout, is_updating
+from cluster.control.rollout import Rollout, is_paused, is_updating
 from cluster.control.slot_updates import EligibleNodes, SlotAction, SlotUpdates
 from cluster.control.slots import (
     Slot,
@@ -96,7 +96,8 @@ def due_at(snapshot: Snapshot, now: float, service_id: ServiceId) -> float | Non
     if service is None:
         return None
     is_moving = service.rebalance or any(must_leave(snapshot, task) for task in tasks)
-    has_timer = is_moving or is_updating(service) or service.spec.is_scheduled
+    has_update = is_updating(service) or is_paused(service)
+    has_timer = is_moving or has_update or service.spec.is_scheduled
     if not (has_timer or any(map(_has_self_terminated, tasks))):
         return None
     rng = Random(0)  # noqa: S311 - the generated task IDs are discarded

@@ -9,6 +9,10 @@ until its new task has served for `delay`. Until one new task has passed the mon
 must serve for that period too. A bad release therefore stops after the first slots, and a good one
 waits only once. (Docker Swarm updates further slots while it monitors the first.)
 
+A new task fails if it exits, or if it is *impaired*: it keeps running, but is unhealthy or does not
+listen. A paused update replaces no further task. It completes if none is left and all have
+recovered (`docs/decisions/0111-health-checks-stop-only-replaceable-tasks.md`).
+
 Source: SwarmKit manager/orchestrator/update/updater.go (states, messages, failure criteria).
 """
 
@@ -21,7 +25,10 @@ from cluster.control.clock import DeadlineClock, wait_start
 from cluster.control.restart import SELF_TERMINATED, restart_at
 from cluster.control.slots import (
     Slot,
+    accepts_traffic,
     creation_time,
+    is_impaired,
+    is_live,
     is_outdated,
     is_serving,
     serving_since,
@@ -35,7 +42,8 @@ from cluster.model.service import (
     UpdateStatus,
 )
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import Task, TaskState, is_ended, is_interruption
+from cluster.model.task import Task, TaskState, is_ended, is_interruption, is_unhealthy
+from cluster.model.thresholds import DEPENDENCY_WAIT_S, OPENING_TIMEOUT_S
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.changes import RollBackService, SetUpdateStatus
 
@@ -46,10 +54,13 @@ START_MAX_S = 600.0
 
 This corresponds to Kubernetes' progress deadline. Docker Swarm waits forever.
 """
+LISTEN_MAX_S = OPENING_TIMEOUT_S + DEPENDENCY_WAIT_S
+"""A new task counts as failed if it has run for this long, and a target port is closed."""
 PLACING_S = 1.0
 """Seconds that a rolling update allows for the scheduler to assign a new task to a node."""
 _RUNNING = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 _PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
+_ROLLBACKS = (UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED)
 
 
 def is_updating(service: Service) -> bool:
@@ -64,12 +75,13 @@ def is_paused(service: Service) -> bool:
 
 def config_of(service: Service) -> UpdateConfig:
     """Return the service's rollback settings during a rollback, otherwise its update settings."""
-    return service.spec.rollback if _is_rollback(service) else service.spec.update
+    is_rolling_back = is_updating(service) and _is_rollback(service)
+    return service.spec.rollback if is_rolling_back else service.spec.update
 
 
 def _is_rollback(service: Service) -> bool:
     status = service.update_status
-    return status is not None and status.state is UpdateState.ROLLBACK_STARTED
+    return status is not None and status.state in _ROLLBACKS
 
 
 class Rollout:
@@ -84,7 +96,7 @@ class Rollout:
         self._begun_at = status.started_at if status is not None else 0.0
         self._failed = (
             {slot.key: task for slot in slots if (task := self._failure(slot)) is not None}
-            if is_updating(service)
+            if is_updating(service) or is_paused(service)
             else {}
         )
 
@@ -103,7 +115,8 @@ class Rollout:
                 return SetUpdateStatus(service.id, begun, None)
             return None
         if status.state not in _RUNNING:
-            return None
+            has_recovered = status.state in _PAUSED and self._has_recovered()
+            return self._complete(status) if has_recovered else None
         config = self._config
         too_many = len(self._failed) > config.failure_ratio_max * len(self._slots)
         if self._failed and too_many and config.failure_action is not FailureAction.CONTINUE:
@@ -126,7 +139,7 @@ class Rollout:
             pause_s = max(pause_s, self._config.monitor_s)
         taken = sum(not self._is_up(slot, pause_s) for slot in others)
         free = (self._config.parallelism or len(self._slots)) - taken
-        by_urgency = sorted(waiting, key=lambda slot: is_serving(slot.newest))
+        by_urgency = sorted(waiting, key=lambda slot: accepts_traffic(slot.newest))
         return by_urgency[: max(0, free)]
 
     def _needs_update(self, slot: Slot) -> bool:
@@ -135,21 +148,37 @@ class Rollout:
 
     def _is_proven(self, slots: Sequence[Slot]) -> bool:
         """Return whether a task with the new spec has passed the monitoring period."""
-        return self._config.failure_action is FailureAction.CONTINUE or any(
-            is_serving(slot.newest)
-            and self._clock.is_past(
-                serving_since(slot.newest, self._clock.now) + self._config.monitor_s
-            )
-            for slot in slots
-        )
+        if self._config.failure_action is FailureAction.CONTINUE:
+            return True
+        return any(self._has_passed_monitoring(slot.newest) for slot in slots)
+
+    def _has_passed_monitoring(self, task: Task) -> bool:
+        if not accepts_traffic(task):
+            return False
+        return self._clock.is_past(serving_since(task, self._clock.now) + self._config.monitor_s)
+
+    def _has_recovered(self) -> bool:
+        """Return whether a paused update has no failure left, and no task left to replace."""
+        if self._failed or not self._slots or any(map(self._needs_update, self._slots)):
+            return False
+        return all(self._has_passed_monitoring(slot.newest) for slot in self._slots)
+
+    def _is_new(self, task: Task) -> bool:
+        """Return whether a task was created from the spec that is being rolled out.
+
+        That includes the tasks of a paused update that was resumed, so that repeating a command
+        does not spread a bad release. It excludes those that a rollback finds in place.
+        """
+        return task.spec_version >= self._service.spec_version
 
     def _is_up(self, slot: Slot, served_s: float) -> bool:
         """Return whether `slot` has served for `served_s`, or is no longer worth waiting for."""
         task, now = slot.newest, self._clock.now
-        if slot.key in self._failed:
-            return True
-        if is_outdated(self._service, task) or not should_run(task):
-            return False
+        has_failed = slot.key in self._failed
+        if has_failed or is_outdated(self._service, task) or not should_run(task):
+            return has_failed
+        if is_impaired(task):
+            return not self._is_new(task)  # an old one may need the rollback of its peers
         if is_serving(task):
             return self._clock.is_past(serving_since(task, now) + served_s)
         if is_ended(task.status.state):
@@ -173,24 +202,39 @@ class Rollout:
         return next((task for task in slot.tasks if self._has_failed(task)), None)
 
     def _has_failed(self, task: Task) -> bool:
-        is_unrelated = task.moved_from is not None or task.meta.created_at < self._begun_at
-        if is_unrelated or is_outdated(self._service, task):
+        if is_outdated(self._service, task):
             return False
+        if is_impaired(task):
+            return should_run(task) and self._is_new(task) and self._is_out_of_time(task)
+        if task.moved_from is not None or task.meta.created_at < self._begun_at:
+            return False  # this update has not created it
         state = task.status.state
         if state in SELF_TERMINATED:
             is_done = state is TaskState.COMPLETE
             if is_done and self._service.spec.purpose is not Purpose.SERVER:
                 return False
-            served_s = task.status.timestamp - task.serving_since
-            return not task.serving_since or served_s <= self._config.monitor_s
-        if not task.is_update or not should_run(task) or task.serving_since or is_ended(state):
-            return False
+            return self._has_failed_early(task)
+        is_awaited = task.is_update and is_live(task) and not task.serving_since
+        return is_awaited and self._is_start_overdue(task)
+
+    def _is_start_overdue(self, task: Task) -> bool:
         limit_s = UNPLACED_MAX_S
-        if state >= TaskState.ASSIGNED:
+        if task.status.state >= TaskState.ASSIGNED:
             limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
             # A standby also waits for the old task to stop.
             limit_s += task.spec.stop_grace_s + self._service.spec.settings.stop_delay_s_max
         return self._clock.is_past(creation_time(task) + limit_s)
+
+    def _is_out_of_time(self, task: Task) -> bool:
+        """Return whether an impaired task has had its time to become healthy or to listen."""
+        if is_unhealthy(task.status):
+            return True  # its node has allowed for the start period and the retries
+        return self._clock.is_past(serving_since(task, self._clock.now) + LISTEN_MAX_S)
+
+    def _has_failed_early(self, task: Task) -> bool:
+        """Return whether a task's last status dates from before the end of its monitoring."""
+        served_s = task.status.timestamp - task.serving_since
+        return not task.serving_since or served_s <= self._config.monitor_s
 
     def _pause_or_roll_back(
         self, status: UpdateStatus, rollback_problem: Callable[[], str | None]
@@ -199,9 +243,14 @@ class Rollout:
         reason = f"due to failure or early termination of task {task.id}"
         if task.status.error:
             reason += f": {task.status.error}"
+        elif is_impaired(task):
+            reason += f": {task.status.message}"
         service, now = self._service, self._clock.now
         is_rollback = _is_rollback(service)
-        if self._config.failure_action is FailureAction.ROLLBACK and not is_rollback:
+        # A later stall must not return a database to a release that cannot read its data anymore.
+        is_bad_release = any(map(self._has_failed_early, self._failed.values()))
+        wants_rollback = self._config.failure_action is FailureAction.ROLLBACK
+        if wants_rollback and is_bad_release and not is_rollback:
             if (problem := rollback_problem()) is None:
                 state, message = UpdateState.ROLLBACK_STARTED, f"update rolled back {reason}"
                 return RollBackService(service.id, UpdateStatus(state, now, message), status)

@@ -43,6 +43,7 @@ from cluster.control.slots import (
     Slot,
     SlotKey,
     is_finished,
+    is_impaired,
     is_live,
     is_outdated,
     is_serving,
@@ -372,7 +373,8 @@ class SlotUpdates:
             return (previous,)  # nothing is left to move, and the restart policy applies
         if old is None or self._eligible.is_lost(old):
             return (new,)
-        if is_serving(new):
+        # An impaired task must not displace one that works.
+        if is_serving(new) and (is_impaired(old) or not is_impaired(new)):
             is_reverted = is_outdated(self._service, new) and not is_outdated(self._service, old)
             return (old,) if is_reverted else (new,)
         if self._is_canceled(old, new):

@@ -30,6 +30,7 @@ from cluster.model.task import (
     TaskStatus,
     is_ended,
     is_stopping,
+    is_unhealthy,
     lacks_declared_port,
 )
 from cluster.state.changes import Change, PutTask, ReportStatus, SetDesiredState
@@ -118,14 +119,21 @@ def is_serving(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING and not task.status.is_opening
 
 
-def accepts_traffic(task: Task) -> bool:
-    """Return whether a task has begun to serve, and is neither stopping nor refusing connections.
+def is_impaired(task: Task) -> bool:
+    """Return whether a task keeps running although it is unhealthy or has a closed target port.
 
-    A task that is stopping gets no new connections, although it may run for its whole grace period.
     A service that declares no port may be a worker, which can close its last socket and work on.
     """
+    return is_unhealthy(task.status) or lacks_declared_port(task.status)
+
+
+def accepts_traffic(task: Task) -> bool:
+    """Return whether a task has begun to serve, and is neither stopping nor impaired.
+
+    A task that is stopping gets no new connections, although it may run for its whole grace period.
+    """
     is_withdrawn = not should_run(task) or is_stopping(task.status)
-    return is_serving(task) and not is_withdrawn and not lacks_declared_port(task.status)
+    return is_serving(task) and not is_withdrawn and not is_impaired(task)
 
 
 def creation_time(task: Task) -> float:

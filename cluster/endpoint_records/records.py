@@ -59,11 +59,13 @@ class Phase(IntEnum):
     """The task is about to stop. It is still reachable, but must not get new connections."""
     NOT_LISTENING = 3
     """Like `SERVING`, but the task gets new connections only if all other replicas are avoided."""
+    UNHEALTHY = 4
+    """Like `NOT_LISTENING`, on all ports, for a task that has served and now fails its check."""
 
     @property
     def is_serving(self) -> bool:
-        """Whether the task has started and is not stopping, whether or not it listens."""
-        return self in (Phase.SERVING, Phase.NOT_LISTENING)
+        """Whether the task has started and is not stopping, whether or not it answers."""
+        return self in (Phase.SERVING, Phase.NOT_LISTENING, Phase.UNHEALTHY)
 
 
 class RecordKey(NamedTuple):

@@ -102,6 +102,12 @@ NOT_LISTENING_REMEDY = (
     "--health-start-period)"
 )
 """The remedy for a replica that has not opened a target port while a client waited for it."""
+UNHEALTHY_REMEDY = (
+    "It keeps running, and counts as healthy again once its check passes. Read `hivewire service "
+    "logs {service}`, and let a recovery finish. If healthcheck.test is wrong, deploy a corrected "
+    "one. If the task hangs, restart it with `hivewire service update --force {service}`"
+)
+"""The remedy for a replica that is unhealthy, and that its health check does not stop."""
 RESTART_LOOP_REMEDY = (
     "It keeps restarting, as a server does (`restart: always`). If it is a one-off task that must "
     'not run again, add `restart: "no"` (--restart-condition or deploy.restart_policy.condition: '
@@ -197,7 +203,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.NO_RESPONSES: (
         WARNING,
         "gets no HTTP response from some or all replicas of service {subject}, so clients give up",
-        "Read `hivewire service logs {subject}`, and add a health check that restarts a hung task",
+        "Read `hivewire service logs {subject}`, and add a health check that detects a hung task",
     ),
     FaultKind.TLS_SECRET_EXPIRED: (
         ERROR,

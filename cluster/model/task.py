@@ -34,6 +34,11 @@ ANY_PORT = "any port"
 """The rest of that message if its service declares no port."""
 STOPPING = "stopping"
 """Status message of a replica that its node is stopping by itself, and that gets no traffic."""
+UNHEALTHY = "unhealthy"
+"""Status message of a replica whose health check has used up its retries, and that is not stopped.
+
+Its state stays STARTING if it has never been healthy.
+"""
 NODE_RESTARTED = "node restarted"
 """Status message of a task whose process was gone after a reboot."""
 NODE_SHUT_DOWN = "node shut down"
@@ -355,6 +360,17 @@ def is_not_listening(status: TaskStatus) -> bool:
 def lacks_declared_port(status: TaskStatus) -> bool:
     """Return whether the status reports a running replica on which a target port is closed."""
     return is_not_listening(status) and status.message != NOT_LISTENING + ANY_PORT
+
+
+def is_unhealthy(status: TaskStatus) -> bool:
+    """Return whether the status reports a replica that is unhealthy and keeps running."""
+    # After a downgrade of its node, only the reason is cleared when the check passes again.
+    return status.message == UNHEALTHY and status.reason is Reason.UNHEALTHY
+
+
+def fails_checks(status: TaskStatus) -> bool:
+    """Return whether a task's last check failed, other than while it may still be starting."""
+    return is_unhealthy(status) or (status.state is TaskState.RUNNING and bool(status.error))
 
 
 def is_stopping(status: TaskStatus) -> bool:

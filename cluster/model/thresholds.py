@@ -7,6 +7,9 @@ CHANGE_TIMEOUT_S = 20.0
 """How long a state that is normal during a change may last, such as a task without a node."""
 RECENT_S = 45.0
 """How long a restart or a rollback remains a problem, so that a crash loop never looks healthy."""
+OPENING_TIMEOUT_S = 30.0
+"""Maximum time that traffic is withheld from a running task that does not listen on any port yet.
+"""
 FAILURES_MAX = 3
 """Number of failed tasks of one replica after which a client stops waiting for it."""
 DEPENDENCY_WAIT_S = 60.0

@@ -118,6 +118,18 @@ def is_node_bound(spec: TaskSpec, settings: ServiceSettings) -> bool:
     return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, settings))
 
 
+def keeps_identity(task: Task, settings: ServiceSettings) -> bool:
+    """Return whether a task's replica has data of its own, so that no other can stand in for it.
+
+    That excludes global services, and replicas that share their volumes.
+
+    Args:
+        task: The task.
+        settings: The settings of its service.
+    """
+    return bool(task.slot) and is_node_bound(task.spec, settings) and not settings.shares_volumes
+
+
 def unbound_paths(spec: TaskSpec, settings: ServiceSettings) -> list[str]:
     """Return the host paths in which a task may store data that does not keep it on its node.
 

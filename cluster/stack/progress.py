@@ -131,7 +131,7 @@ class StackMonitor:
             if awaited:
                 watch.excuse_crashes(now)
             if awaited - {name}:
-                watch.excuse_closed_ports(now)
+                watch.excuse_impaired(now)
         self._show(is_final=False)
 
     def has_reached(self, name: str, condition: Condition) -> bool:
@@ -205,7 +205,8 @@ def _own(service: JsonObject, tasks: list[JsonObject]) -> list[JsonObject]:
 def _may_be_awaited(watch: ServiceWatch) -> bool:
     """Return whether a service, such as a database, is still starting, so that others may crash."""
     # A job does not count, because it may itself wait forever for the crashing service.
-    return not (watch.status.is_converged or watch.status.is_job or watch.failed)
+    has_failed = bool(watch.failed) or watch.has_unhealthy_replica
+    return not (watch.status.is_converged or watch.status.is_job or has_failed)
 
 
 def _is_result_unknown(watch: ServiceWatch) -> bool:

@@ -173,8 +173,9 @@ def _headline(failure: Failure, status: ServiceProgress) -> str:
         return f"a task fails repeatedly; the cluster keeps restarting it{limit}"
     if failure.verdict in (Verdict.SERVER_COMPLETED, Verdict.NOT_REPLACED):
         return f"the service is not running: {failure.error}"
-    if failure.verdict is Verdict.NOT_LISTENING:
-        return f"a task runs, but is {printable(failure.error)}"
+    if failure.verdict in (Verdict.NOT_LISTENING, Verdict.UNHEALTHY):
+        condition = "unhealthy: " if failure.verdict is Verdict.UNHEALTHY else ""
+        return f"a task runs, but is {condition}{printable(failure.error)}"
     if failure.verdict is Verdict.AWAITS_STORAGE:
         return f"a task cannot start: {printable(failure.error)}"
     return f"a task failed and will not be restarted: {failure.error}"

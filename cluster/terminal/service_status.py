@@ -27,6 +27,8 @@ BEFORE_RUNNING = (
 )
 _STORAGE_REASON = "storage"
 """The value of `Reason.STORAGE`, whose module would slow down every command's start."""
+_UNHEALTHY = "unhealthy"
+"""The same for `Reason.UNHEALTHY`, and for the status message `UNHEALTHY`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +94,13 @@ def status_of(
     for key, task in newest.items():
         state = task.text("Status.State")
         error = printable(task.text("Status.Err"))
+        if is_unhealthy(task):
+            state = _UNHEALTHY
         is_up = state == "running" and nodes.get(task.text("NodeID"), "") != "down"
         running += is_done_once_complete if state == "complete" else is_up and not is_job(service)
         if state in failed_states and 0 < failures_max <= failures[key]:
             failure = error or task.text("Status.Message") or state
-        slots[key] = state if state in ("running", *BEFORE_RUNNING) else error or state
+        slots[key] = state if state in ("running", _UNHEALTHY, *BEFORE_RUNNING) else error or state
     for task in tasks:
         if task.text("ID") and task.text("ID") == service.text("JobStatus.FailedTask"):
             is_stopped = task.text("Status.State") in JOB_FAILED
@@ -131,6 +135,19 @@ def is_opening(task: JsonObject, nodes: Mapping[str, str]) -> bool:
     is_running = task.text("Status.State") == task.text("DesiredState") == "running"
     is_current = nodes.get(task.text("NodeID")) != "down"  # or the status may never change again
     return is_running and is_current and bool(task.text("Status.TargetPorts"))
+
+
+def is_unhealthy(task: JsonObject) -> bool:
+    """Return whether a needed task has failed its health check, and keeps running."""
+    is_reported = task.text("Status.Message") == task.text("Status.Reason") == _UNHEALTHY
+    return is_reported and task.text("DesiredState") == "running"
+
+
+def is_impaired(task: JsonObject, nodes: Mapping[str, str]) -> bool:
+    """Return whether a needed task keeps running, but is unhealthy or has a closed target port."""
+    if is_unhealthy(task):
+        return nodes.get(task.text("NodeID")) != "down"
+    return is_opening(task, nodes) and task.text("Status.TargetPorts") == "closed"
 
 
 def awaits_storage(task: JsonObject) -> bool:

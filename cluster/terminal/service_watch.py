@@ -6,7 +6,6 @@ it for one service, and `cluster.stack.progress` for a stack. Times are monotoni
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -22,8 +21,10 @@ from cluster.terminal.service_status import (
     awaits_storage,
     failure_limit,
     failure_states,
+    is_impaired,
     is_one_off,
     is_opening,
+    is_unhealthy,
     slot_of,
     status_of,
 )
@@ -48,6 +49,7 @@ class Verdict(Enum):
     UNSCHEDULABLE = auto()
     AWAITS_STORAGE = auto()
     NOT_LISTENING = auto()
+    UNHEALTHY = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +85,10 @@ class ServiceWatch:
         self._vacant_since: float | None = None
         self._diskless_since: float | None = None
         self._crashing_since: float | None = None
-        self._closed_since: dict[str, float] = {}
-        """When each task of `_closed` was first seen in it. In an update, their times overlap."""
+        self._impaired: list[JsonObject] = []
+        """The replicas that keep running, but are unhealthy or have not opened a target port."""
+        self._impaired_since: dict[str, float] = {}
+        """When each of them was first seen so. In an update, their times overlap."""
         self._opening: list[JsonObject] = []
         """The replicas that run, but do not accept connections on their target ports."""
         self._starting_since: dict[str, float] = {}
@@ -108,9 +112,11 @@ class ServiceWatch:
         self._pending_since = _since(self._pending_since, now, holds=bool(self._unscheduled()))
         self._vacant_since = _since(self._vacant_since, now, holds=self._has_vacant_slot(nodes))
         self._diskless_since = _since(self._diskless_since, now, holds=bool(self._diskless()))
-        self._opening = [] if self.status.is_job else [it for it in tasks if is_opening(it, nodes)]
-        closed = (it.text("ID") for it in self._closed())
-        self._closed_since = {it: self._closed_since.get(it, now) for it in closed}
+        replicas = [] if self.status.is_job else tasks
+        self._opening = [it for it in replicas if is_opening(it, nodes)]
+        self._impaired = [it for it in replicas if is_impaired(it, nodes)]
+        impaired = (it.text("ID") for it in self._impaired)
+        self._impaired_since = {it: self._impaired_since.get(it, now) for it in impaired}
         for task in self._failures(tasks):
             if task.text("ID") not in self._past:
                 self.failed[task.text("ID")] = task
@@ -125,16 +131,21 @@ class ServiceWatch:
     @property
     def has_closed_ports(self) -> bool:
         """Whether a replica has not opened its target ports in the time that its node allows."""
-        return bool(self._closed_since)
+        return not all(map(is_unhealthy, self._impaired))
+
+    @property
+    def has_unhealthy_replica(self) -> bool:
+        """Whether a replica has failed its health check, and keeps running."""
+        return any(map(is_unhealthy, self._impaired))
 
     def excuse_crashes(self, now: float) -> None:
         """Restart the time for which tasks may crash, because a dependency is still starting."""
         if self._crashing_since is not None:
             self._crashing_since = now
 
-    def excuse_closed_ports(self, now: float) -> None:
-        """Restart the time in which tasks must listen, because a dependency is still starting."""
-        self._closed_since = dict.fromkeys(self._closed_since, now)
+    def excuse_impaired(self, now: float) -> None:
+        """Restart the time in which tasks must serve, because a dependency is still starting."""
+        self._impaired_since = dict.fromkeys(self._impaired_since, now)
 
     def excuse_pending(self) -> None:
         """Restart the time for which a task may wait for a node."""
@@ -164,11 +175,14 @@ class ServiceWatch:
     def failure(self, now: float, *, may_have_dependencies: bool = True) -> Failure | None:
         """Return why the service has failed, or None if it has converged or still may.
 
-        With `may_have_dependencies`, tasks may crash for `DEPENDENCY_WAIT_S`.
+        With `may_have_dependencies`, tasks may crash or be unhealthy for `DEPENDENCY_WAIT_S`.
         """
         if self._is_update_stopped():
-            return Failure(Verdict.UPDATE_STOPPED, self.service.text("UpdateStatus.Message"))
+            message = self.service.text("UpdateStatus.Message")
+            return Failure(Verdict.UPDATE_STOPPED, message, next(iter(self._impaired), None))
         if failure := self._stopped_replica(now) or self._stuck_replica(now):
+            return failure
+        if failure := self._impaired_replica(now, may_have_dependencies=may_have_dependencies):
             return failure
         since = self._crashing_since if may_have_dependencies else None
         may_recover = since is not None and now - since < DEPENDENCY_WAIT_S
@@ -207,17 +221,27 @@ class ServiceWatch:
 
     def _stuck_replica(self, now: float) -> Failure | None:
         """Return the failure of a replica that has waited too long for something."""
-        closed_since = min(self._closed_since.values(), default=None)
         waits = (
             (Verdict.UNSCHEDULABLE, self._pending_since, CHANGE_TIMEOUT_S, self._unscheduled),
             (Verdict.AWAITS_STORAGE, self._diskless_since, CHANGE_TIMEOUT_S, self._diskless),
-            # Like one that crashes, a server that does not listen may be waiting for its database.
-            (Verdict.NOT_LISTENING, closed_since, DEPENDENCY_WAIT_S, self._closed),
         )
         for verdict, since, limit_s, waiting_tasks in waits:
             if since is not None and now - since >= limit_s:
                 task = waiting_tasks()[0]
                 return Failure(verdict, _error_of(task), task)
+        return None
+
+    def _impaired_replica(self, now: float, *, may_have_dependencies: bool) -> Failure | None:
+        """Return the failure of a replica that runs, but has not begun to serve in time."""
+        if self.service.text("UpdateStatus.State") in _RUNNING_UPDATES:
+            return None  # the managers decide, so that the command can tell if they roll back
+        for task in self._impaired:
+            # Like one that crashes, the server may be waiting for its database.
+            is_overdue = now - self._impaired_since[task.text("ID")] >= DEPENDENCY_WAIT_S
+            if is_unhealthy(task) and (is_overdue or not may_have_dependencies):
+                return Failure(Verdict.UNHEALTHY, _error_of(task), task)
+            if is_overdue:
+                return Failure(Verdict.NOT_LISTENING, _error_of(task), task)
         return None
 
     def _exited_server_task(self) -> JsonObject | None:
@@ -260,11 +284,6 @@ class ServiceWatch:
             return []
         needed = (it for it in self.tasks if it.text("DesiredState") not in ("shutdown", "remove"))
         return list(filter(awaits_storage, needed))
-
-    def _closed(self) -> list[JsonObject]:
-        """Return the replicas whose node has stopped waiting for them to listen, earliest first."""
-        closed = (it for it in self._opening if it.text("Status.TargetPorts") == "closed")
-        return sorted(closed, key=lambda it: self._closed_since.get(it.text("ID"), math.inf))
 
     def _is_looping(self) -> bool:
         # A crashing job gets all the attempts of its restart policy. The managers report the last.

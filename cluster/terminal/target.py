@@ -32,7 +32,9 @@ def container_path(daemon: Client, name: str) -> str:
         raise CliError(f"{name} is not running on this node. {error.reason}") from None
     if task is None:
         return _path(daemon, name)
-    if (state := task.text("Status.State")) != "running":
+    state = task.text("Status.State")
+    awaits_health = state == "starting" and task.number("Status.ContainerStatus.PID") > 0
+    if state != "running" and not awaits_health:
         raise CliError(f"{name} is not running (state: {state}): see `hivewire service ps`")
     return f"/containers/{task.text('Status.ContainerStatus.ContainerID')}"
 
@@ -61,7 +63,7 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
 
 def _rank(task: JsonObject) -> tuple[bool, bool, bool, int, str]:
     runs = task.text("Status.State") == "running"
-    has_run = task.text("Status.State") in ("running", "failed", "complete", "shutdown")
+    has_run = task.text("Status.State") in ("starting", "running", "failed", "complete", "shutdown")
     stays = runs and task.text("DesiredState") == "running"
     return stays, runs, has_run, -task.number("Slot"), task.text("CreatedAt")
 

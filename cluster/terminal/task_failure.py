@@ -16,7 +16,7 @@ from cluster.client.json_object import JsonObject
 from cluster.model.stack.purpose import FINAL_CONDITIONS
 from cluster.model.syntax.text import loggable
 from cluster.terminal.logs import read_frames
-from cluster.terminal.service_status import failure_limit, is_job, slot_of
+from cluster.terminal.service_status import failure_limit, is_job, is_unhealthy, slot_of
 from cluster.terminal.service_watch import Failure, ServiceWatch, Verdict
 
 LOG_LINES_MAX = 10
@@ -24,6 +24,8 @@ LOG_TIMEOUT_S = 10.0
 """Time for which to wait for a log line from the task's node."""
 _CONTROL_SEQUENCE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 """Colors and cursor movements (ECMA-48, 5.4), which would leave their parameters as text."""
+_OF_IMPAIRED_TASKS = (Verdict.NOT_LISTENING, Verdict.UNHEALTHY, Verdict.UPDATE_STOPPED)
+"""The verdicts whose task, if they have one, is still running."""
 
 
 def failure_lines(daemon: Client, watch: ServiceWatch, failure: Failure) -> list[str]:
@@ -36,7 +38,7 @@ def failure_lines(daemon: Client, watch: ServiceWatch, failure: Failure) -> list
     with suppress(CliError):
         # After a rollback, the failed task is not among those that the watch observes.
         tasks = daemon.get("/tasks", {"filters": {"service": [service.text("ID")]}}).items()
-    is_running = failure.verdict is Verdict.NOT_LISTENING
+    is_running = failure.verdict in _OF_IMPAIRED_TASKS and failure.task is not None
     last = failure.task if is_running else watch.last_failed_task(tasks)
     lines = _task_lines(daemon, service, last) if last else []
     cause = failure.task or last or JsonObject(None)
@@ -49,7 +51,9 @@ def _remedies(verdict: Verdict, task: JsonObject, service: JsonObject) -> list[s
     name = service.text("Spec.Name")
     if verdict is Verdict.NOT_REPLACED:
         return [problems.NOT_REPLACED_REMEDY.format(service=name)]
-    if verdict is Verdict.NOT_LISTENING:
+    if is_unhealthy(task):
+        return [problems.UNHEALTHY_REMEDY.format(service=name)]
+    if task.text("Status.TargetPorts") == "closed":
         return [problems.NOT_LISTENING_REMEDY]
     state = task.text("Status.State")
     if state == "complete":

@@ -29,7 +29,7 @@ or further update extends that time. A new service that has never served has onl
 
 Docker's client has no column for problems. `docker node inspect` shows them in the field
 `Problems`, and the first one as the status message of a node that is Ready. The replica count in
-`docker service ls` omits tasks that are stopping or do not listen on a target port.
+`docker service ls` omits tasks that are stopping, unhealthy or not listening on a target port.
 
 Each cause follows the name of a node, service, floating address or guest. Words in capitals stand
 for values that vary.

@@ -76,19 +76,19 @@ class ResolvedEndpoints:
 def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
     """Return the endpoints, marking those of replaced tasks as draining.
 
-    A task counts as replaced once a later task in the same service slot is serving. A draining
-    endpoint gets no new connections. It keeps its open ones, because this node cannot determine
-    whether the old task has stopped or is still finishing requests.
+    A task counts as replaced once a later task in the same service slot is healthy and listens. A
+    draining endpoint gets no new connections. It keeps its open ones, because this node cannot
+    determine whether the old task has stopped or is still finishing requests.
     """
     latest: dict[tuple[ServiceId, str], int] = {}
     for record in (endpoint.record for endpoint in endpoints):
-        if record.phase.is_serving:
+        if record.phase is Phase.SERVING:
             slot = _slot(record)
             latest[slot] = max(record.allocation, latest.get(slot, 0))
     return [
         replace(endpoint, record=replace(endpoint.record, phase=Phase.DRAINING))
         if endpoint.record.phase.is_serving
-        and endpoint.record.allocation < latest[_slot(endpoint.record)]
+        and endpoint.record.allocation < latest.get(_slot(endpoint.record), 0)
         else endpoint
         for endpoint in endpoints
     ]

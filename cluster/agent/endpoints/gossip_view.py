@@ -22,6 +22,7 @@ from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
 from cluster.endpoint_records.records import (
     EndpointRecord,
     MalformedRecordError,
+    Phase,
     decode_body_untrusted,
     decode_untrusted,
 )
@@ -70,10 +71,12 @@ class Endpoint:
     (`traffic.mark_avoided`).
     """
     is_passed_over: bool = False
-    """Whether load balancers skip this task for one that listens, or for a nearer one.
+    """Whether load balancers skip this task for a healthy one that listens, or for a nearer one."""
 
-    Unlike `is_avoided`, this does not affect DNS (see `traffic`).
-    """
+    @property
+    def is_skipped_by_dns(self) -> bool:
+        """Whether the name of a `dnsrr` service omits this task, if it has another address."""
+        return self.is_avoided or (self.is_passed_over and self.record.phase is Phase.UNHEALTHY)
 
     @property
     def is_backend(self) -> bool:

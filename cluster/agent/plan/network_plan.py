@@ -159,7 +159,7 @@ def _names(
     their tasks override those of standalone containers, which any worker can choose.
     """
     names: dict[str, Name] = {}
-    avoided = {address for address, endpoint in endpoints.items() if endpoint.is_avoided}
+    avoided = {address for address, endpoint in endpoints.items() if endpoint.is_skipped_by_dns}
     for is_standalone in (True, False):
         records = {
             a: e.record for a, e in endpoints.items() if e.record.is_standalone == is_standalone

@@ -433,10 +433,11 @@ def _scope(
     found = [Endpoint(nodes.own.id, record) for record in local]
     found += [it for it in remote if it.owner in nodes.members]
     if stranded:
-        # If a service has no other backend, its endpoints on stranded nodes may still serve.
+        # If a service has no healthy backend, its endpoints on stranded nodes may still serve.
         active = {peer for peer, it in nodes.statuses.items() if it is TrafficStatus.ACTIVE}
         found += [it for it in stranded if it.owner in active]
-        served = {it.record.service for it in found if it.is_backend and it.owner in active}
+        healthy = (it for it in found if it.record.phase is Phase.SERVING)
+        served = {it.record.service for it in healthy if it.owner in active}
         found += [
             endpoint
             for endpoint in stranded

@@ -19,6 +19,8 @@ from cluster.endpoint_records.records import Phase
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
 
+_IMPAIRED = frozenset({Phase.NOT_LISTENING, Phase.UNHEALTHY})
+
 
 class TrafficStatus(IntEnum):
     """How this node routes traffic to another node's tasks. Lower values are preferred."""
@@ -60,15 +62,15 @@ def with_unreachable(
 def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list[Endpoint]:
     """Return the endpoints, with those that may not answer excluded from load balancing.
 
-    An endpoint on an avoided node gets `is_avoided`, and one that does not listen gets
-    `is_passed_over`. That happens only if a healthy node has a listening replica of the same
-    service with the same ports.
+    An endpoint on an avoided node gets `is_avoided`, and one that is unhealthy or does not listen
+    gets `is_passed_over`. That happens only if a healthy node has a healthy, listening replica of
+    the same service with the same ports.
 
     Args:
         endpoints: All task endpoints of one network.
         avoided: The nodes that may have failed (`TrafficStatus.AVOIDED`).
     """
-    if not avoided and Phase.NOT_LISTENING not in [it.record.phase for it in endpoints]:
+    if not avoided and _IMPAIRED.isdisjoint([it.record.phase for it in endpoints]):
         return endpoints
     # During an update, the replicas of one service can publish different ports.
     served = {
@@ -83,7 +85,7 @@ def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list
             is_passed_over=endpoint.owner not in avoided,
         )
         if endpoint.is_backend
-        and (endpoint.owner in avoided or endpoint.record.phase is Phase.NOT_LISTENING)
+        and (endpoint.owner in avoided or endpoint.record.phase in _IMPAIRED)
         and (endpoint.record.service, endpoint.record.ports) in served
         else endpoint
         for endpoint in endpoints

@@ -59,8 +59,6 @@ RETRY_S = 2.0
 class ContainerRunner(TaskRunner):
     """Prepares, starts, restarts and stops one standalone container on this node."""
 
-    _outlives_failed_checks = True
-
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
         """Create the runner for a container. `local` is shared with the task manager."""
         super().__init__(context, local)

@@ -17,7 +17,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cluster.model.container import HealthCheck
-from cluster.model.task import CheckResult, Health, HealthReport
+from cluster.model.task import (
+    CheckResult,
+    Health,
+    HealthReport,
+    TaskState,
+    TaskStatus,
+    is_unhealthy,
+)
 
 INTERVAL_S = 30.0
 TIMEOUT_S = 30.0
@@ -80,6 +87,15 @@ def probe_of(own: HealthCheck, of_image: HealthCheck, start_period_s: float = 0.
         own.start_period_s or max(of_image.start_period_s, start_period_s),
         own.start_interval_s or of_image.start_interval_s or START_INTERVAL_S,
     )
+
+
+def adopted_health(probe: Probe, status: TaskStatus) -> HealthReport:
+    """Return the health of a task that a previous daemon has left with the given status."""
+    if is_unhealthy(status):
+        return HealthReport(Health.UNHEALTHY, probe.retries)
+    is_restarting = status.restarts > 0 and status.is_opening
+    has_passed = status.state is TaskState.RUNNING and not is_restarting
+    return HealthReport(Health.HEALTHY if has_passed else Health.STARTING)
 
 
 def hosts_of(probe: Probe, environment: Mapping[str, str]) -> frozenset[str]:

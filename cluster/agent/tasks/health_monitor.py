@@ -15,7 +15,7 @@ from contextlib import ExitStack, aclosing
 from dataclasses import dataclass, field
 
 from cluster.agent.tasks.health import Probe, judge, pause_s
-from cluster.model.task import CheckResult, Health, HealthReport
+from cluster.model.task import CheckResult, HealthReport
 from cluster.runtime.base import Exec, ExecSpec, TaskRuntimeError
 from gossip.timers import TokenBucket
 
@@ -63,19 +63,18 @@ class HealthChecks:
     _reads: _Budget = field(default_factory=lambda: _Budget(READS_PER_S))
 
     async def monitor(
-        self, execute: Execute, probe: Probe, before: HealthReport, *, is_endless: bool = False
+        self, execute: Execute, probe: Probe, before: HealthReport
     ) -> AsyncGenerator[HealthReport]:
-        """Run health checks, and yield the updated report after each until the task is unhealthy.
+        """Run health checks without end, and yield the updated report after each.
 
         Args:
             execute: Starts an exec process in the task.
             probe: The health check's settings. As in Docker, a delay precedes the first check.
             before: The initial report.
-            is_endless: Whether to continue while the task is unhealthy, so that it can recover.
         """
         clock = asyncio.get_running_loop().time
         begun, report = clock(), before
-        while is_endless or report.health is not Health.UNHEALTHY:
+        while True:
             await asyncio.sleep(pause_s(probe, report.health, clock() - begun))
             age_s = clock() - begun
             report = judge(probe, report, await self.check(execute, probe), age_s)

@@ -23,6 +23,7 @@ from msgspec import structs
 from cluster.agent.endpoints.dual_stack import EPHEMERAL_PORT_MIN
 from cluster.agent.tasks.local_task import LocalTask, Port, closed_ports
 from cluster.agent.tasks.table import TaskTable
+from cluster.endpoint_records.records import Phase
 from cluster.model.ids import TaskId
 from cluster.model.task import NOT_LISTENING, is_not_listening, is_standalone
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities
@@ -140,10 +141,6 @@ class ListenerWatch:
 
 
 def _is_watched(local: LocalTask) -> bool:
-    """Return whether a task is a serving replica with its own network namespace."""
-    phase = local.phase
-    return (
-        phase is not None
-        and phase.is_serving
-        and not (local.is_on_host or is_standalone(local.task))
-    )
+    """Return whether a task is a healthy replica with its own network namespace."""
+    is_healthy = local.phase in (Phase.SERVING, Phase.NOT_LISTENING)
+    return is_healthy and not (local.is_on_host or is_standalone(local.task))

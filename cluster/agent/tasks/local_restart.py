@@ -20,10 +20,11 @@ from enum import Enum, auto
 
 from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.model.assignment import ServiceInfo
+from cluster.model.labels import ServiceSettings
 from cluster.model.service import RestartCondition
 from cluster.model.standalone import ContainerRestart, ProcessHistory, RestartMode
 from cluster.model.task import ATTEMPTS_RECORDED_MAX, Reason, Task, TaskStatus, slot_name
-from cluster.model.volume import is_at_most_one
+from cluster.model.volume import is_at_most_one, keeps_identity
 
 MANAGER_TIMEOUT_S = 5.0
 """How long a node waits for the managers after a task exits, before restarting the task itself.
@@ -98,6 +99,26 @@ def restart_delay_s(task: Task, status: TaskStatus, cause: ExitCause, now: float
     if policy.attempts_max and used >= min(policy.attempts_max, ATTEMPTS_RECORDED_MAX):
         return None
     return max(policy.delay_s, MANAGER_TIMEOUT_S)
+
+
+def is_replaced_when_unhealthy(
+    task: Task, status: TaskStatus, settings: ServiceSettings, now: float
+) -> bool:
+    """Return whether a failed health check stops a replica's task, so that a new one takes over.
+
+    A replica with its own data keeps running, because a new task would have to repeat a recovery
+    that the stop has cut short. So does a task that its restart policy would leave stopped.
+
+    Source: `docs/decisions/0111-health-checks-stop-only-replaceable-tasks.md`.
+
+    Args:
+        task: The unhealthy task.
+        status: Its status on this node.
+        settings: The current settings of its service.
+        now: Unix time in seconds.
+    """
+    is_restarted = restart_delay_s(task, status, ExitCause.FAILURE, now) is not None
+    return is_restarted and not keeps_identity(task, settings)
 
 
 def restarted(task: Task, status: TaskStatus, cause: ExitCause, now: float) -> TaskStatus:

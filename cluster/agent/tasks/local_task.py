@@ -18,6 +18,7 @@ from cluster.agent.tasks.stop_delay import StopDelay
 from cluster.endpoint_records.records import Phase
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import TaskId
+from cluster.model.labels import ServiceSettings
 from cluster.model.service import RestartCondition
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import (
@@ -31,6 +32,7 @@ from cluster.model.task import (
     is_not_listening,
     is_standalone,
     is_stopping,
+    is_unhealthy,
 )
 from cluster.runtime.base import Exit, Runtime
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities
@@ -125,6 +127,7 @@ class LocalTask:
         is_ahead = _progress(self.task.status) < _progress(status)
         is_ahead |= is_not_listening(self.task.status) != is_not_listening(status)
         is_ahead |= is_stopping(self.task.status) != is_stopping(status)
+        is_ahead |= is_unhealthy(self.task.status) != is_unhealthy(status)
         return status if is_ahead and not self.is_outdated else None
 
     @property
@@ -140,7 +143,7 @@ class LocalTask:
         return not is_excluded and (is_in_progress or self.has_process)
 
     @property
-    def phase(self) -> Phase | None:
+    def phase(self) -> Phase | None:  # noqa: PLR0911  (one return per phase)
         """The task's endpoint phase (starting, serving or draining), or None if unreachable."""
         match self.status.state:
             case _ if self.is_outdated:
@@ -152,7 +155,9 @@ class LocalTask:
             case TaskState.RUNNING if self.has_process and is_not_listening(self.status):
                 return Phase.NOT_LISTENING
             case TaskState.RUNNING if self.has_process or self.task.guest is not None:
-                return Phase.STARTING if self.status.is_opening else Phase.SERVING
+                if self.status.is_opening:
+                    return Phase.STARTING
+                return Phase.UNHEALTHY if is_unhealthy(self.status) else Phase.SERVING
             case _:
                 return None
 
@@ -254,6 +259,10 @@ class TaskContext(Protocol):
 
     def declared_ports(self, task: TaskId) -> AbstractSet[Port]:
         """Return the ports that the task's service declares."""
+        ...
+
+    def service_settings(self, task: Task) -> ServiceSettings:
+        """Return the current settings of a task's service, or its own if that was removed."""
         ...
 
     def stop_delay(self, local: LocalTask) -> StopDelay:

@@ -10,11 +10,9 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
 from cluster.agent.tasks.local_task import LocalTask, Port, TaskContext, closed_ports
-from cluster.model.task import NOT_LISTENING, Health, is_standalone
+from cluster.model.task import NOT_LISTENING, Health, is_standalone, is_unhealthy
+from cluster.model.thresholds import OPENING_TIMEOUT_S
 
-OPENING_TIMEOUT_S = 30.0
-"""Maximum time that traffic is withheld from a running task that does not listen on any port yet.
-"""
 OTHER_PORTS_S = 1.0
 """Maximum wait for a new task to open its remaining ports, once it listens on one.
 
@@ -29,16 +27,16 @@ OPENING_POLL_S = (0.02, 0.5)
 """Initial and maximum interval for polling a task's listening ports."""
 
 
-async def await_open_ports(context: TaskContext, local: LocalTask, *, awaits_health: bool) -> None:
+async def await_open_ports(context: TaskContext, local: LocalTask) -> None:
     """Withhold traffic until the task listens on its ports, or until a timeout.
 
-    If `awaits_health` is set, the wait only begins once the task has passed its health check.
+    For a replica, the wait only begins once it has passed its health check.
     """
     clock = asyncio.get_running_loop().time
     missing = declared = context.declared_ports(local.task.id)
     pause_s, pause_s_max = OPENING_POLL_S
     # A task that restarted in place is RUNNING before its first health check.
-    passing = (Health.NONE, Health.HEALTHY) if awaits_health else tuple(Health)
+    passing = tuple(Health) if is_standalone(local.task) else (Health.NONE, Health.HEALTHY)
     while local.has_process and local.health.health not in passing:  # noqa: ASYNC110
         await asyncio.sleep(pause_s_max)
     deadline = clock() + (OPENING_TIMEOUT_S if declared else UNDECLARED_S)
@@ -71,6 +69,8 @@ def _opened_message(
         declared: The target ports of its service.
         missing: Those that are not open.
     """
+    if is_unhealthy(local.status):
+        return local.status.message
     if not missing:
         return "started"
     is_unreachable = missing == declared and not is_standalone(local.task)

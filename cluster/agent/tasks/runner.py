@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 from signal import SIGINT, SIGKILL, SIGQUIT, SIGTERM
@@ -24,8 +25,13 @@ from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.draining import TaskDrain
 from cluster.agent.tasks.files import has_contents, task_files
-from cluster.agent.tasks.health import Probe, failure_message, hosts_of, probe_of
-from cluster.agent.tasks.local_restart import ExitCause, restart_delay_s, restarted
+from cluster.agent.tasks.health import Probe, adopted_health, failure_message, hosts_of, probe_of
+from cluster.agent.tasks.local_restart import (
+    ExitCause,
+    is_replaced_when_unhealthy,
+    restart_delay_s,
+    restarted,
+)
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.opening import await_open_ports
 from cluster.agent.tasks.run_spec import build_run_spec
@@ -77,9 +83,6 @@ _LOST = 128 + SIGKILL
 class TaskRunner:
     """Prepares, starts, monitors, drains and stops one task on this node."""
 
-    _outlives_failed_checks = False
-    """Whether the task keeps running and serving regardless of its health."""
-
     def __init__(self, context: TaskContext, local: LocalTask) -> None:
         """Create the runner for a task. `local` is shared with the task manager."""
         self.local = local
@@ -105,10 +108,8 @@ class TaskRunner:
         local.is_started = True
         self._find_checked_hosts()
         probe = self._probe()
-        is_restarting = local.status.restarts > 0 and local.status.is_opening
-        is_well = local.status.state is TaskState.RUNNING and not is_restarting
         if probe is not None:
-            local.health = HealthReport(Health.HEALTHY if is_well else Health.STARTING)
+            local.health = adopted_health(probe, local.status)
         self._context.spawn(self._watch())
         await wait_for_event(self._probed, ADOPT_PROBE_S)
         local.is_adopting = False
@@ -526,14 +527,17 @@ class TaskRunner:
             self._checks = self._context.spawn(self._check(probe))
 
     async def _check(self, probe: Probe) -> None:
-        """Run health checks until the task is unhealthy or its process exits."""
-        local, is_endless = self.local, self._outlives_failed_checks
+        """Run health checks until one stops the task, or its process exits."""
+        local = self.local
         monitor = self._context.pacing.health_checks.monitor
-        while is_endless or local.health.health is not Health.UNHEALTHY:
+        while True:
             try:
                 execute = partial(self._context.runtime.execute, self._run_spec())
-                async for report in monitor(execute, probe, local.health, is_endless=is_endless):
-                    self._update_health(report)
+                async with aclosing(monitor(execute, probe, local.health)) as reports:
+                    async for report in reports:
+                        self._update_health(report)
+                        if report.health is Health.UNHEALTHY and local.failure:
+                            return
             except Exception:
                 logger.exception("failed to run health check, retrying: task=%s", local.task.id)
                 await asyncio.sleep(RETRY_AFTER_S)
@@ -547,18 +551,22 @@ class TaskRunner:
     def _update_health(self, report: HealthReport) -> None:
         local = self.local
         self._set_health(report)
-        if is_ended(local.task.desired_state):
+        if is_ended(local.task.desired_state) or local.is_draining:
             return  # failed checks are expected while the task stops
         error = failure_message(report)
-        if report.health is Health.UNHEALTHY:
+        has_failed = report.health is Health.UNHEALTHY
+        if has_failed and self._is_replaced_when_unhealthy():
             local.failure = Failure(error, Reason.UNHEALTHY)
-        self._status.set_error(error, Reason.UNHEALTHY if error else Reason.NONE)
+        self._status.set_health(error, is_left_unhealthy=has_failed and not local.failure)
         self._wake.set()
 
+    def _is_replaced_when_unhealthy(self) -> bool:
+        task = self.local.task
+        settings = self._context.service_settings(task)
+        return is_replaced_when_unhealthy(task, self.local.status, settings, self._context.now())
+
     async def _await_open_ports(self) -> None:
-        await await_open_ports(
-            self._context, self.local, awaits_health=not self._outlives_failed_checks
-        )
+        await await_open_ports(self._context, self.local)
 
     def _awaits_disks(self) -> bool:
         """Return whether a stop should wait for a hung disk, as the replica's next task would."""

@@ -48,7 +48,7 @@ class TaskView:
     """Whether the process finished its work, which a later reboot or stop request must not hide."""
     health: Health = Health.NONE
     failure: Failure | None = None
-    """The error if preparation, sandbox setup, startup or the health check has failed."""
+    """The error if preparation, sandbox setup or startup has failed, or a health check stops it."""
     has_sandbox: bool = False
     """Whether the task's network namespace has been created."""
     has_names: bool = True
@@ -224,7 +224,7 @@ def _supervise(view: TaskView) -> Step:
         return Report(TaskState.STARTING, STARTING)
     if view.exit is not None:
         return _report_exit(view.exit, view.failure)
-    if view.health is Health.UNHEALTHY:
+    if view.health is Health.UNHEALTHY and view.failure:
         return Stop() if view.is_drained else Drain()
     return Wait()
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from cluster.agent.tasks import state_machine as machine
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
-from cluster.model.task import Reason, TaskState, is_ended
+from cluster.model.task import STARTING, UNHEALTHY, Reason, TaskState, is_ended, is_unhealthy
 
 PROGRESS_S = 2.0
 """Minimum interval between status updates with image pull progress."""
@@ -36,6 +36,28 @@ class StatusReporter:
         if local.status.message != message:
             local.status = replace(local.status, message=message, timestamp=self._context.now())
             self._context.changed(local.task.id)
+
+    def set_health(self, error: str, *, is_left_unhealthy: bool) -> None:
+        """Report the result of a health check.
+
+        Args:
+            error: The error of the check, or an empty string if it has passed.
+            is_left_unhealthy: Whether the task is unhealthy, and keeps running nevertheless.
+        """
+        local = self._local
+        status = local.status
+        message = status.message
+        if is_left_unhealthy:
+            message = UNHEALTHY
+        elif is_unhealthy(status):
+            message = "started" if status.state is TaskState.RUNNING else STARTING
+        if (status.error, status.message) == (error, message) or is_ended(status.state):
+            return
+        reason = Reason.UNHEALTHY if error else Reason.NONE
+        local.status = replace(
+            status, message=message, error=error, reason=reason, timestamp=self._context.now()
+        )
+        self._context.changed(local.task.id)
 
     def report_progress(self, message: str) -> None:
         """Report image pull progress. This is rate limited, because each report is a Raft write."""

@@ -137,11 +137,11 @@ class TaskTable:
         return {task: phase for task, phase in found if phase is not None}
 
     def open_ports(self) -> OpenPorts:
-        """Return the open ports of the serving tasks whose phase does not tell them."""
+        """Return the open ports of the healthy tasks whose phase does not tell them."""
         return {
             local.task.id: local.history.listening
             for local in self.local_tasks()
-            if local.history.listening and local.phase is not None and local.phase.is_serving
+            if local.history.listening and local.phase in (Phase.SERVING, Phase.NOT_LISTENING)
         }
 
     def checked_hosts(self) -> dict[TaskId, frozenset[str]]:

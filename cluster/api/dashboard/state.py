@@ -42,8 +42,8 @@ from cluster.model.service import (
 from cluster.model.syntax.text import short_image
 from cluster.model.task import (
     Task,
-    TaskState,
     can_use_ipv6,
+    fails_checks,
     guest_state,
     has_failed,
     is_ended,
@@ -205,7 +205,7 @@ def _diagnose(
     elif task.guest is not None:
         state, problem = guest_state(task), status.error
         level = "ok" if state == "connected" and not problem else "warning"
-    elif status.error and status.state is TaskState.RUNNING:
+    elif fails_checks(status):
         state, level, problem = "unhealthy", "critical", status.error
     elif crash is not None and state != "running":
         state, level, problem = "restarting", "critical", status.error or crash.error

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from cluster.api.dashboard.rows import EventRow
 from cluster.api.engine.event_diff import Event
-from cluster.model.task import Task, TaskState, has_failed, replica_name
+from cluster.model.task import Task, fails_checks, has_failed, replica_name
 
 EVENTS_MAX = 500
 _UPDATES = {
@@ -34,7 +34,7 @@ def failures(tasks: Iterable[Task]) -> dict[str, EventRow]:
             f"{'failed' if has_failed(task) else 'unhealthy'}: {task.status.error}",
         )
         for task in tasks
-        if has_failed(task) or (task.status.state is TaskState.RUNNING and task.status.error)
+        if has_failed(task) or fails_checks(task.status)
     }
 
 

@@ -11,7 +11,15 @@ from cluster.control.slots import SlotKey, creation_time, is_live, is_serving, s
 from cluster.model.service import RestartCondition, Service, ServiceSpec
 from cluster.model.stack.compose_defaults import default_start_period_s
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import Reason, Task, TaskState, TaskStatus, has_failed, is_ended
+from cluster.model.task import (
+    Reason,
+    Task,
+    TaskState,
+    TaskStatus,
+    fails_checks,
+    has_failed,
+    is_ended,
+)
 from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import Group
@@ -161,7 +169,7 @@ def _diagnose(
     """
     status = task.status
     crash = _crash(spec, task, previous)
-    if status.state is TaskState.RUNNING and status.error:
+    if fails_checks(status):
         return Diagnosis("replica-unhealthy", task, status.error, status.reason)
     if is_serving(task):
         if crash and age_s < RECENT_S:

@@ -23,10 +23,18 @@ from cluster.control.volumes.hidden_data import is_unmounted
 from cluster.model.container import MountKind
 from cluster.model.faults import Fault, FaultKind, safe_identifier
 from cluster.model.node import Severity, node_name
-from cluster.model.problems import KINDS, REMEDIES, Problem, problem, task_remedy
+from cluster.model.problems import KINDS, REMEDIES, UNHEALTHY_REMEDY, Problem, problem, task_remedy
 from cluster.model.service import Outage, Service, ServiceMode, UpdateState
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import Reason, Task, TaskState, is_ended, is_stopping, replica_name
+from cluster.model.task import (
+    Reason,
+    Task,
+    TaskState,
+    is_ended,
+    is_stopping,
+    is_unhealthy,
+    replica_name,
+)
 from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
 from cluster.state.https import acme_certificates
 from cluster.state.sites import sites
@@ -73,9 +81,13 @@ def service_problems(
     for first, *others in by_kind.values():
         replica = _located(first.task, snapshot)
         more = f" and {len(others)} more" if others else ""
-        yield _of_service(
+        of_kind = _of_service(
             first.kind, service, first.reason, replica=replica + more, error=first.error
         )
+        if first.reason is Reason.UNHEALTHY and is_unhealthy(first.task.status):
+            # A longer start period would replace the task, and so interrupt its recovery.
+            of_kind = replace(of_kind, remedy=UNHEALTHY_REMEDY.format(service=spec.name))
+        yield of_kind
     if seen.is_partial:
         return
     yield from _setting_problems(service, snapshot, seen.now)

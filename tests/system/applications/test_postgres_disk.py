@@ -124,7 +124,7 @@ def test_hung_disk(server: Server) -> None:
             assert f"{MOUNT_POINT} does not respond" in node.docker(copy, status=1)
             node.restart_daemon()
             server.assert_neighbor_restarts()
-            node.hivewire("service update --detach --force db")  # unless its check has stopped it
+            node.hivewire("service update --detach --force db")
             time.sleep(2 * GRACE_S)  # nothing shows that a SIGKILL has not been sent
             assert node.containers("db") == [container]
             hang.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -33,6 +34,12 @@ def test_task_status_without_a_reason_keeps_its_meaning(
     assert has_meaning(status)
     quoted = f"output: {status.message}{status.error}"
     assert not has_meaning(TaskStatus(status.state, error=quoted, exit_code=status.exit_code))
+
+
+def test_unhealthy_status_keeps_its_meaning() -> None:
+    status = TaskStatus(TaskState.RUNNING, message="unhealthy")
+    assert task.is_unhealthy(replace(status, reason=task.Reason("unhealthy")))
+    assert not task.is_unhealthy(status), "a downgraded node clears only the reason"
 
 
 def test_node_status_keeps_its_meaning() -> None:

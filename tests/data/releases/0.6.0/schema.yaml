@@ -557,6 +557,7 @@ cluster.endpoint_records.records.Phase:
   NOT_LISTENING: ['3', false, null]
   SERVING: ['1', false, null]
   STARTING: ['0', false, null]
+  UNHEALTHY: ['4', false, null]
 cluster.endpoint_records.records._Body:
   access: [none | tuple(tuple(bytes bytes) tuple(bytes bytes)) at 15 = None, true, null]
   address: [bytes(min_length=4 max_length=16) | none at 7, false, null]

@@ -16,6 +16,7 @@ from cluster.agent.tasks.pacing import CHECKS_MAX
 from cluster.aio.task_group import TaskGroup
 from cluster.endpoint_records.records import Phase, decode_untrusted
 from cluster.model.container import HealthCheck
+from cluster.model.ids import NodeId
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState, is_stopping
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
@@ -45,10 +46,10 @@ class CheckedRuntime(MemoryRuntime):
 class Checked(Bench):
     """One task with a health check."""
 
-    def __init__(self, directory: Path, check: HealthCheck = CHECK) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, *peers: NodeId) -> None:
+        super().__init__(directory, *peers)
         self.runtime = self.checked = CheckedRuntime(clock_ns=lambda: 0)
-        self.task = task(1, health=check)
+        self.task = task(1, health=CHECK)
 
     def phase(self) -> Phase | None:
         value = self.ether.said_by(A, NET).get(self.task.id)
@@ -197,7 +198,7 @@ class Counted:
 
     async def monitor(self, checks: HealthChecks) -> None:
         healthy = HealthReport(Health.HEALTHY)
-        async for report in checks.monitor(self.execute, self._probe, healthy, is_endless=True):
+        async for report in checks.monitor(self.execute, self._probe, healthy):
             self.failures += report.health is not Health.HEALTHY
 
     async def execute(self, _spec: ExecSpec) -> Exec:
