@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 
@@ -29,7 +29,7 @@ from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks, node_name
 from cluster.model.service import Service
-from cluster.model.task import Task, TaskState, is_standalone, slot_name
+from cluster.model.task import Task, TaskState, default_hostname, is_standalone, slot_name
 from cluster.model.volume import (
     RESTORED,
     VolumeBinding,
@@ -40,6 +40,7 @@ from cluster.model.volume import (
     written_volumes,
 )
 from cluster.state.changes import Change, PutVolumeBinding
+from cluster.state.kept_hostnames import HostnameChooser, keeps_hostname
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 from cluster.state.volume_moves import locked_nodes
@@ -65,7 +66,7 @@ def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> li
 
     A volume binding records which node stores a replica's volume. The scheduler normally creates it
     when it assigns the task. It is missing if the service was exempt at that time because of the
-    label `hivewire.node-bound=false`.
+    label `hivewire.node-bound=false`. A binding from an earlier release lacks its hostname.
 
     Args:
         snapshot: The cluster state.
@@ -169,6 +170,7 @@ class StatefulPlacement:
         self._adopted: set[ServiceId] = set()
         self._assigned: dict[str, tuple[Task, NodeId]] = {}
         """Assignments of this pass, by slot name."""
+        self._hostnames = HostnameChooser(snapshot, self._added)
 
     def restriction(self, task: Task) -> Restriction | None:
         """Return the nodes to which a pending task is limited, or None if there is no limit."""
@@ -289,29 +291,39 @@ class StatefulPlacement:
             if mount.is_read_only and volume_name(reader, mount) in new
         )
 
-    def assign(self, task: Task, node: Node) -> list[Change]:
+    def assign(self, task: Task, node: Node) -> tuple[list[Change], str]:
         """Note that `task` was assigned to `node`, and tie its local volumes to that node.
 
         Returns:
             The changes that record that `node` stores the volumes. Commit them before the
-            assignment.
+            assignment. The second value is the task's `kept_hostname`.
         """
         if is_standalone(task):  # workers create these, so they must not affect placement
-            return []
+            return [], ""
         self._assigned[slot_name(task)] = (task, node.id)
+        bindings = _bindings_for(self._snapshot, task, node)
+        hostname = ""
+        if bindings and keeps_hostname(self._snapshot, task):
+            self._adopt(task.service)
+            hostname = self._hostnames.choose(bindings)
+            bindings = [replace(it, hostname=hostname) for it in bindings]
         changes: list[Change] = []
-        for binding in _bindings_for(self._snapshot, task, node):
+        for binding in bindings:
             self._added[binding.volume][binding.owner] = binding
             if _recorded(self._snapshot, binding) != binding:
                 changes.append(PutVolumeBinding(binding))
-        return changes
+        return changes, hostname
+
+    def _adopt(self, service: ServiceId) -> None:
+        """Take the bindings into account that the service's earlier tasks only imply so far."""
+        if service not in self._adopted:
+            self._adopted.add(service)
+            for binding in unrecorded_bindings(self._snapshot, service):
+                self._added[binding.volume][binding.owner] = binding
 
     def _required(self, task: Task, mount: Mount) -> list[VolumeBinding]:
         """Return the bindings whose nodes the task is limited to, or an empty list for no limit."""
-        if task.service not in self._adopted:
-            self._adopted.add(task.service)
-            for binding in unrecorded_bindings(self._snapshot, task.service):
-                self._added[binding.volume][binding.owner] = binding
+        self._adopt(task.service)
         volume = volume_name(task, mount)
         stored, added = self._snapshot.volumes.get(volume, {}), self._added[volume]
         parent = task.service_settings.job_of
@@ -483,25 +495,44 @@ def _last_scheduled(tasks: Group) -> list[Task]:
 def unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
     """Yield the volume bindings that a service's tasks imply but the snapshot lacks.
 
-    A live task overrides an existing binding. An ended task only adds a missing one.
+    A live task overrides an existing binding. An ended task only adds a missing one, or a missing
+    hostname.
     """
     if service not in snapshot.services:
         return
     for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(_last_scheduled):
-        node = snapshot.nodes.get(task.node) if task.node else None
-        for binding in _bindings_for(snapshot, task, node) if node else ():
-            recorded = _recorded(snapshot, binding)
-            if recorded is None or (is_live(task) and recorded != binding):
+        yield from _unrecorded_by_task(snapshot, task)
+
+
+def _unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
+    hostname = default_hostname(task) if keeps_hostname(snapshot, task) else ""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    implied = {it.volume: it for it in _bindings_for(snapshot, task, node)} if node else {}
+    for volume in written_volumes(task, service_settings(snapshot, task)):
+        binding = implied.get(volume)
+        if binding is not None and (is_live(task) or _recorded(snapshot, binding) is None):
+            binding = replace(binding, hostname=hostname or binding.hostname)
+            if binding != _recorded(snapshot, binding):
                 yield binding
+            continue
+        # The task's node may be gone, but a restore of its data still needs the hostname.
+        recorded = snapshot.volumes.get(volume, {}).get(slot_name(task))
+        if recorded is None or recorded.is_released or locked_nodes(snapshot, volume):
+            continue  # writing a binding back could undo a move that completes meanwhile
+        if hostname and not recorded.hostname:
+            yield replace(recorded, hostname=hostname)
 
 
 def _bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
+    """Return the bindings of a task on a node, with the hostnames that are already recorded."""
     # A derived job is short-lived, so it binds its volumes on behalf of its parent.
     service = task.service_settings.job_of or task.service_name
-    return [
-        VolumeBinding(volume, service, task.slot, node.id, node_name(node))
-        for volume in written_volumes(task, service_settings(snapshot, task))
-    ]
+    bindings: list[VolumeBinding] = []
+    for volume in written_volumes(task, service_settings(snapshot, task)):
+        binding = VolumeBinding(volume, service, task.slot, node.id, node_name(node))
+        recorded = _recorded(snapshot, binding) or binding
+        bindings.append(replace(binding, hostname=recorded.hostname))
+    return bindings
 
 
 def _recorded(snapshot: Snapshot, binding: VolumeBinding) -> VolumeBinding | None:

@@ -7,14 +7,14 @@ all nodes share these tables. A table object is replaced only when one of its en
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
 from cluster.endpoint_records.records import ALIASES_MAX, is_name
 from cluster.model.assignment import Directory, DirectoryEntry
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.service import Endpoint, EndpointMode, Service
-from cluster.model.templates import slot_hostnames
+from cluster.model.templates import SLOT_HOSTNAMES_MAX, slot_hostnames
 
 EntryKey = tuple[NetworkId, ServiceId]
 
@@ -24,6 +24,7 @@ def updated(
     old: Mapping[ServiceId, Service],
     new: Mapping[ServiceId, Service],
     service_ids: Iterable[ServiceId],
+    kept_hostnames: Mapping[str, Collection[str]],
 ) -> Directory:
     """Return the per-network tables of service DNS names and VIPs, after some services changed.
 
@@ -32,6 +33,7 @@ def updated(
         old: All services before the change.
         new: All services after the change.
         service_ids: The services that were created, updated or removed.
+        kept_hostnames: The default hostnames of bound replicas, by the name of their service.
 
     Returns:
         The updated tables, or `directory` itself if no entry changed.
@@ -39,7 +41,7 @@ def updated(
     changed: Directory = {}
     removed: list[EntryKey] = []
     for service in service_ids:
-        entries = _entries(new[service]) if service in new else {}
+        entries = _entries(new[service], kept_hostnames) if service in new else {}
         for network, entry in entries.items():
             if directory.get(network, {}).get(service) != entry:
                 changed.setdefault(network, {})[service] = entry
@@ -104,11 +106,15 @@ def pages(directory: Directory, entries_max: int) -> Iterator[Directory]:
         yield page
 
 
-def _entries(service: Service) -> dict[NetworkId, DirectoryEntry]:
+def _entries(
+    service: Service, kept_hostnames: Mapping[str, Collection[str]]
+) -> dict[NetworkId, DirectoryEntry]:
     spec, endpoint = service.spec, service.endpoint or Endpoint()
     addresses = endpoint.virtual_addresses if spec.endpoint_mode is EndpointMode.VIP else ()
     vips = {it.network: it.address for it in addresses}
     hostnames = tuple(filter(is_name, slot_hostnames(service)))
+    if not spec.task.hostname:
+        hostnames = tuple(sorted(kept_hostnames.get(spec.name, ()))[:SLOT_HOSTNAMES_MAX])
     return {
         attachment.target: DirectoryEntry(
             name=spec.name,

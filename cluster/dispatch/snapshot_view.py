@@ -30,6 +30,7 @@ from cluster.model.node import Availability, Node, Role
 from cluster.model.service import Endpoint, Service
 from cluster.model.syntax.text import printable
 from cluster.model.volume import is_at_most_one
+from cluster.state.kept_hostnames import hostnames_by_service
 from cluster.state.snapshot import Snapshot, differing
 
 Sources = tuple[object, ...]
@@ -51,17 +52,30 @@ class SnapshotView:
 
     All nodes' assignments share these objects. An entry is replaced only when its value changes.
     """
+    kept_hostnames: Mapping[str, set[str]] = field(default_factory=dict[str, set[str]])
+    """The default hostnames of bound replicas, by the name of their service."""
 
 
 def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotView:
     """Build the view of `snapshot`, reusing the unchanged objects of the previous view `before`."""
+    kept: Mapping[str, set[str]]
     if before is None:
-        entries = directory.updated({}, {}, snapshot.services, snapshot.services)
+        kept = hostnames_by_service(snapshot)
+        entries = directory.updated({}, {}, snapshot.services, snapshot.services, kept)
         infos = _service_infos({}, snapshot, snapshot.services)
-        return SnapshotView(snapshot, cluster_info(snapshot), entries, infos)
+        return SnapshotView(snapshot, cluster_info(snapshot), entries, infos, kept)
     old = before.snapshot
     changed = differing(old.services, snapshot.services)
-    entries = directory.updated(before.directory, old.services, snapshot.services, changed)
+    kept = before.kept_hostnames
+    outdated = changed
+    if snapshot.volumes is not old.volumes:
+        kept = hostnames_by_service(snapshot)
+        outdated = changed | {
+            service.id: None
+            for service in snapshot.services.values()
+            if kept.get(service.spec.name) != before.kept_hostnames.get(service.spec.name)
+        }
+    entries = directory.updated(before.directory, old.services, snapshot.services, outdated, kept)
     infos = _service_infos(before.services, snapshot, changed)
     services = (
         table[service]
@@ -74,11 +88,13 @@ def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotV
         and snapshot.nodes is old.nodes
         and all(service.spec.https is None for service in services)
     ):
-        return SnapshotView(snapshot, before.info, entries, infos)
+        return SnapshotView(snapshot, before.info, entries, infos, kept)
     info = cluster_info(snapshot)
     if info.https == before.info.https:
         info = replace(info, https=before.info.https)
-    return SnapshotView(snapshot, before.info if info == before.info else info, entries, infos)
+    return SnapshotView(
+        snapshot, before.info if info == before.info else info, entries, infos, kept
+    )
 
 
 def shared_sources(snapshot: Snapshot) -> Sources:

@@ -51,7 +51,8 @@ class DirectoryEntry:
     hostnames: tuple[str, ...] = ()
     """The container hostnames of the service's replicas, such as `db-1` for `db-{{.Task.Slot}}`.
 
-    Empty if the hostname template depends on the individual task or its node.
+    Empty if the hostname template depends on the individual task or its node. Without a template,
+    these are the hostnames that bound replicas keep.
     """
     allocation: int = 0
     """Raft log index at which the service's VIPs and published ports last changed.

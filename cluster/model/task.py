@@ -49,6 +49,7 @@ OUT_OF_MEMORY = "out of memory: the task exceeded its memory limit"
 ATTEMPTS_RECORDED_MAX = 100
 """Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
 TASK_REASONS = Since(2, "reasons of task failures")
+KEPT_HOSTNAMES = Since(3, "hostnames of bound replicas")
 _INT32_MAX = 2**31 - 1
 
 
@@ -309,6 +310,8 @@ class Task:
     """The units that the scheduler selected for `spec.generic_reservations` on the task's node."""
     earlier_restarts: int = 0
     """The restarts of the slot up to this task's creation. See `restart_count`."""
+    kept_hostname: Annotated[str, KEPT_HOSTNAMES] = ""
+    """The `VolumeBinding.hostname` of the replica when the task was assigned, if it has one."""
 
 
 def restart_count(task: Task) -> int:
@@ -456,13 +459,18 @@ def container_id(task: TaskId) -> str:
 
 
 def short_id(task: TaskId) -> str:
-    """Return the 12-character short ID of a task's container, which is its default hostname."""
+    """Return the 12-character short ID of a task's container."""
     return container_id(task)[:SHORT_ID_LENGTH]
 
 
+def default_hostname(task: Task) -> str:
+    """Return the hostname of a task whose spec has none: its replica's, or else its short ID."""
+    return task.kept_hostname or short_id(task.id)
+
+
 def hostname(task: Task) -> str:
-    """Return the hostname of a task's container: the one in its spec, or else its short ID."""
-    return task.spec.hostname or short_id(task.id)
+    """Return the hostname of a task's container: the one in its spec, or else its default."""
+    return task.spec.hostname or default_hostname(task)
 
 
 def is_ended(state: TaskState) -> bool:

@@ -20,7 +20,7 @@ from cluster.model.ids import NodeId
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, ServiceSettings
 from cluster.model.protocol_level import Since
 from cluster.model.service import ServiceMode, TaskSpec
-from cluster.model.task import Task, is_standalone
+from cluster.model.task import KEPT_HOSTNAMES, Task, is_standalone
 from cluster.model.templates import expand, is_template, values_of
 
 RESTORED = "(restored)"
@@ -61,6 +61,10 @@ class VolumeBinding:
 
     Only these can be current copies of it. Each new task replaces the binding, and so clears this.
     """
+    hostname: Annotated[str, KEPT_HOSTNAMES] = ""
+    """The default hostname of the replica's tasks (`cluster.state.kept_hostnames`), or ""."""
+    exported_hostnames: Annotated[tuple[tuple[str, str], ...], KEPT_HOSTNAMES] = ()
+    """For the service `RESTORED`, the `owner` and `hostname` of each binding in the export."""
 
     @property
     def owner(self) -> str:

@@ -641,6 +641,7 @@ def _merged_task(
                 gateway_host=change.gateway_host,
                 host_ports=change.host_ports or task.host_ports,
                 generic_resources=change.generic_resources,
+                kept_hostname=change.kept_hostname,
                 status=assigned,
                 meta=meta,
             )

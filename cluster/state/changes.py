@@ -38,7 +38,7 @@ from cluster.model.service import (
     UpdateStatus,
 )
 from cluster.model.standalone import ContainerRestart
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.model.task import KEPT_HOSTNAMES, Attachment, Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 
 PREMISES = Since(2, "checks of delayed changes")
@@ -271,6 +271,7 @@ class AssignTask:
     host_ports: tuple[PortSpec, ...] = ()
     """The task's host-mode ports, if the scheduler chose a number for any of them."""
     generic_resources: tuple[GenericResource, ...] = ()
+    kept_hostname: Annotated[str, KEPT_HOSTNAMES] = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,6 +431,8 @@ class AdvanceMove:
 
     id: str
     step: MoveStep
+    exported_hostnames: Annotated[tuple[tuple[str, str], ...], KEPT_HOSTNAMES] = ()
+    """To complete a restore, the `owner` and `hostname` of each binding in the export."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from cluster.model.volume import (
     written_volumes,
 )
 from cluster.state import changes as c
+from cluster.state.kept_hostnames import with_restored_hostnames
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import bindings_of, may_be_running, service_settings
@@ -68,7 +69,10 @@ def apply_move(snapshot: Snapshot, change: c.BeginMove | c.AdvanceMove) -> Snaps
             move = _require_exclusive(snapshot, move)
             snapshot = _mark_stale(snapshot, move, stale=move.source, current=move.target)
             snapshot = _delete(_rebind(snapshot, move), move.id)
-            return _claim_restored(snapshot, move) if move.is_restore else snapshot
+            if move.is_restore:
+                snapshot = _claim_restored(snapshot, move)
+                snapshot = with_restored_hostnames(snapshot, move, change.exported_hostnames)
+            return snapshot
         case c.MoveStep.ABORT:
             if move is not None and move.is_restore:
                 snapshot = _record_restore(snapshot, move, is_aborted=True)

@@ -2,7 +2,8 @@
 
 A file is a POSIX pax archive with these members, in this order:
 
-    volume.json    `format`, `exported_at` (Unix time), `name`, `labels`, approximate `size_bytes`
+    volume.json    `format`, `exported_at` (Unix time), `name`, `labels`, approximate `size_bytes`,
+                   and optionally `hostnames`, such as {"shop_db.1": "3f2a9c0d1b7e"}
     data/...       the volume's files, depth first, with each directory before its contents
     sha256         the SHA-256 of all bytes before this member
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import stat
 import tarfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -33,6 +35,10 @@ HEADER_BYTES_MAX = 16 * 1024 * 1024
 """The limit on a member's path, extended attributes and sparse map together."""
 SPANS_MAX = 200_000
 """The number of data ranges in a file after which the remaining holes are stored as zeros."""
+HOSTNAMES_MAX = 32
+"""The number of replicas whose hostnames an export carries."""
+_OWNER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+_DEFAULT_HOSTNAME = re.compile(r"[0-9a-f]{12}")
 _MANIFEST, _TOP, _CHECKSUM = "volume.json", "data", "sha256"
 _XATTR = "SCHILY.xattr."
 _UTF8 = ("utf-8", "surrogateescape")
@@ -51,6 +57,24 @@ _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError,
 
 class _Header(BoundedHeader):
     size_bytes_max = HEADER_BYTES_MAX
+
+
+def read_hostnames_untrusted(value: object) -> dict[str, str]:
+    """Return the `hostnames` of a manifest: default hostnames by replica, such as `shop_db.1`.
+
+    Raises:
+        ValueError: If `value` is anything else. A forged name could be that of a service.
+    """
+    if not isinstance(value, dict):
+        raise _invalid("the hostnames are not an object")
+    hostnames = cast("dict[str, object]", value)
+    if len(hostnames) > HOSTNAMES_MAX:
+        raise _invalid(f"it has more than {HOSTNAMES_MAX} hostnames")
+    for owner, hostname in hostnames.items():
+        is_default = isinstance(hostname, str) and _DEFAULT_HOSTNAME.fullmatch(hostname)
+        if not is_default or not _OWNER.fullmatch(owner):
+            raise _invalid("expected hostnames of 12 hex digits, by the names of replicas")
+    return cast("dict[str, str]", hostnames)
 
 
 def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]:
@@ -135,6 +159,7 @@ class ArchiveReader:
             self.labels: object = manifest["labels"]
             self.size_bytes = int(manifest["size_bytes"])
             """The approximate disk space that the volume needs."""
+            self.hostnames = read_hostnames_untrusted(manifest.get("hostnames", {}))
             is_known = (first.name, manifest["format"]) == (_MANIFEST, FORMAT)
         except (tarfile.TarError, *_MALFORMED):
             is_known = False

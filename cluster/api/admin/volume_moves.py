@@ -118,6 +118,8 @@ class MoveLease:
     def __init__(self, backend: StoreLocalAndRemote, move: VolumeMove) -> None:
         self.move = move
         """The planned move, which may be replaced until `begin`."""
+        self.exported_hostnames: tuple[tuple[str, str], ...] = ()
+        """The hostnames that a restore commits with its last step."""
         self._backend = backend
         self._is_held = False
 
@@ -198,7 +200,8 @@ class MoveLease:
         def decide(snapshot: Snapshot) -> Decision[None]:
             if check is not None:
                 check(snapshot)
-            return [AdvanceMove(self.move.id, step)], None
+            hostnames = self.exported_hostnames if step is MoveStep.COMPLETE else ()
+            return [AdvanceMove(self.move.id, step, hostnames)], None
 
         await self._backend.transact(decide)
 

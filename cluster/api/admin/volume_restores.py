@@ -10,8 +10,9 @@ until the rebinding, the target's copy is marked as stale, so that no replica st
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from aiohttp import web
@@ -29,11 +30,14 @@ from cluster.control.volumes.moves import volume_group
 from cluster.control.volumes.restores import plan_restore
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
+from cluster.model.task import KEPT_HOSTNAMES
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import MoveStep
+from cluster.state.kept_hostnames import hostnames_of_copy
 from cluster.state.snapshot import Snapshot
 from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.driver import check_name
+from cluster.volumes.tar_format import MANIFEST_BYTES_MAX, ArchiveReader
 
 logger = logging.getLogger(__name__)
 
@@ -49,8 +53,8 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     """Restore a volume from the archive in the body of a POST request. GET only runs the checks.
 
     The query parameters are `volume`, `to` and optionally `from`. The response has `KeptAs`, the
-    new name of the target's previous volume, and `LeftBehind`, the volumes of the same tasks that
-    are still bound to the old node.
+    new name of the target's previous volume, `LeftBehind`, the volumes of the same tasks that are
+    still bound to the old node, and `Notes` about hostnames.
 
     Raises:
         ConflictError: If the restore is refused or fails. The message says what has changed.
@@ -64,6 +68,7 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     date = datetime.fromtimestamp(backend.now(), UTC)
     kept_as = f"{name:.200}-before-{date:%Y%m%d}-{move.id:.6}"
     outcome = "Nothing was changed"
+    upload = _Upload(request)
 
     async def transfer(lease: MoveLease) -> bool:
         """Return whether the target had a volume with that name."""
@@ -77,9 +82,10 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
 
         async with lease.supervised(), target.request("POST", staging):
             await lease.begin(check_plan)
-            async with target.request("PUT", f"{staging}/{name}/archive", _upload(request)) as body:
+            async with target.request("PUT", f"{staging}/{name}/archive", upload.chunks()) as body:
                 labels = await target.decode_untrusted(body, dict[str, str])
             labels.pop(ANONYMOUS, None)  # `volume prune` would delete it
+            lease.exported_hostnames = _storable(upload.hostnames(), backend.snapshot())
             check_plan(backend.snapshot())  # a refusal at this point has changed nothing
             outcome = (
                 f"No data was lost: the volume on node {target.name} may now be named {kept_as}. "
@@ -96,21 +102,78 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
             await target.get(f"{EXPORT_PATH}/{name}", Volume)  # fails if it has driver options
         if request.method != "POST":
             return json_response(None)
+        earlier = hostnames_of_copy(backend.snapshot(), name, lease.move.source)
         is_kept = await while_connected(request, transfer(lease))
     except ClusterError as error:
         logger.warning("volume restore failed: volume=%s error=%s", name, error)
         raise ConflictError(f"failed to restore volume {name}: {error}\n{outcome}.") from error
     logger.info("volume restored: volume=%s node=%s", name, target.id)
-    source = lease.move.source
-    others = (
-        () if source == target.id else volume_group(backend.snapshot(), name, source, set())[1:]
+    current = hostnames_of_copy(backend.snapshot(), name, target.id)
+    return json_response(
+        {
+            "KeptAs": kept_as if is_kept else "",
+            "LeftBehind": _left_behind(backend.snapshot(), lease.move),
+            "Notes": list(_hostname_notes(upload.hostnames(), earlier, current)),
+        }
     )
-    return json_response({"KeptAs": kept_as if is_kept else "", "LeftBehind": others})
 
 
-async def _upload(request: web.Request) -> AsyncIterator[bytes]:
-    try:
-        while chunk := await asyncio.wait_for(request.content.readany(), UPLOAD_IDLE_S):
-            yield chunk
-    except TimeoutError as error:
-        raise ConflictError(f"the client sent no data for {UPLOAD_IDLE_S:g} s") from error
+def _storable(hostnames: Mapping[str, str], snapshot: Snapshot) -> tuple[tuple[str, str], ...]:
+    """Return the hostnames of an archive as `AdvanceMove.exported_hostnames`."""
+    # COMPAT(0.5): its managers cannot store them. `_hostname_notes` tells the operator.
+    return tuple(sorted(hostnames.items())) if snapshot.level >= KEPT_HOSTNAMES.level else ()
+
+
+def _left_behind(snapshot: Snapshot, restore: VolumeMove) -> Sequence[str]:
+    """Return the other volumes of a restored volume's tasks that are still on the old node."""
+    if restore.source == restore.target:
+        return ()
+    return volume_group(snapshot, restore.volumes[0], restore.source, set())[1:]
+
+
+def _hostname_notes(
+    exported: Mapping[str, str], earlier: Mapping[str, str], current: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield a sentence for each hostname that a restore has replaced, or has given to no replica.
+
+    Args:
+        exported: The hostnames in the archive, by replica.
+        earlier: Those of the volume's replicas before the restore.
+        current: Those of the volume's replicas after it.
+    """
+    for owner, hostname in current.items():
+        if (old := earlier.get(owner, hostname)) != hostname:
+            yield f"The hostname of {owner} is now {hostname}, as in the archive, not {old}."
+    for owner, hostname in exported.items():
+        if hostname not in current.values():
+            yield (
+                f"No replica has the hostname under which {owner} wrote this data. If the program "
+                f"depends on it, as RabbitMQ does, set `hostname: {hostname}`."
+            )
+
+
+class _Upload:
+    """The archive in a request, of which the manager keeps the start in order to read the manifest.
+
+    The target could report the hostnames too, but it might claim those of other nodes' replicas.
+    """
+
+    def __init__(self, request: web.Request) -> None:
+        self._content = request.content
+        self._start = bytearray()
+
+    async def chunks(self) -> AsyncIterator[bytes]:
+        """Yield the archive, or raise ConflictError if the client stalls."""
+        try:
+            while chunk := await asyncio.wait_for(self._content.readany(), UPLOAD_IDLE_S):
+                self._start += chunk[: MANIFEST_BYTES_MAX - len(self._start)]
+                yield chunk
+        except TimeoutError as error:
+            raise ConflictError(f"the client sent no data for {UPLOAD_IDLE_S:g} s") from error
+
+    def hostnames(self) -> dict[str, str]:
+        """Return the hostnames in the manifest, by replica. Only the target rejects an archive."""
+        try:
+            return ArchiveReader(io.BytesIO(self._start)).hostnames
+        except ValueError:
+            return {}

@@ -39,7 +39,7 @@ from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import TreeUsage
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.volumes.catalog import Volume
-from cluster.volumes.tar_format import FORMAT
+from cluster.volumes.tar_format import FORMAT, read_hostnames_untrusted
 
 EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
@@ -126,7 +126,20 @@ async def export(backend: LocalNode, request: web.Request) -> web.StreamResponse
 @routes.get(EXPORT_PATH + "/{name}/archive")
 @_reporting_disk_errors
 async def export_archive(backend: LocalNode, request: web.Request) -> web.StreamResponse:
-    """Stream a volume as the tar archive of `volume export`, even if tasks are using it."""
+    """Stream a volume as the tar archive of `volume export`, even if tasks are using it.
+
+    The query parameter `hostnames` is the JSON object of that name in the archive's manifest. Only
+    the managers know it.
+
+    Raises:
+        InvalidArgumentError: If `hostnames` is invalid.
+    """
+    try:
+        hostnames = read_hostnames_untrusted(
+            msgspec.json.decode(request.query.get("hostnames", "{}"), type=dict[str, str])
+        )
+    except (ValueError, msgspec.DecodeError) as error:
+        raise InvalidArgumentError(f"invalid parameter hostnames: {error}") from error
     volume = await _find(backend, request)
     directory = backend.volumes.mount_point(volume)
     async with _helper(backend, request, "measure", directory) as process:
@@ -137,6 +150,7 @@ async def export_archive(backend: LocalNode, request: web.Request) -> web.Stream
         "name": volume.name,
         "labels": volume.labels,
         "size_bytes": usage.allocated_bytes,
+        "hostnames": hostnames,
     }
     return await _stream_output(
         backend, request, "export", directory, msgspec.json.encode(manifest)

@@ -339,7 +339,7 @@ def _task_networks(task: Task, query: _Query) -> tuple[NetworkId, ...]:
     if node := query.snapshot.nodes.get(task.node) if task.node else None:
         task = with_hostname(task, node.description.hostname, node.description.architecture)
     is_alone, own = is_standalone(task), [display_name(task), task_name(task)]
-    names, chosen = [short_id(task.id)], [task.spec.hostname]
+    names, chosen = [short_id(task.id)], [task.spec.hostname or task.kept_hostname]
     (chosen if is_alone else names).extend(own)
     return tuple(
         attachment.network

@@ -61,7 +61,7 @@ CLUSTER = Rule(
         "/hivewire/users* /hivewire/backup* /hivewire/addresses* /hivewire/revocations "
         "/hivewire/stacks/trial /hivewire/raft-index "
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
-        "/hivewire/volume-restores "
+        "/hivewire/volume-restores /hivewire/volume-hostnames "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
         "GET": "/hivewire/stacks/*/logs /hivewire/flows /hivewire/ui/flows",
         "DELETE": "/networks/{id}",

@@ -13,6 +13,7 @@ from aiohttp import web
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.docker_json.fields import Json
+from cluster.api.http.lookup import find_node
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.swarm.existing_volumes import EXISTING, report_departure
@@ -35,6 +36,7 @@ from cluster.state.changes import (
     ReleaseVolume,
     SetDesiredState,
 )
+from cluster.state.kept_hostnames import hostnames_of_copy
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
@@ -45,6 +47,7 @@ from cluster.state.volumes import (
     service_settings,
 )
 from cluster.store.committer import Decision
+from cluster.volumes.tar_format import HOSTNAMES_MAX
 
 routes = RouteTable()
 
@@ -54,6 +57,18 @@ async def list_bindings(backend: ClusterStore, _: web.Request) -> web.Response:
     """List the bound volumes with their nodes."""
     snapshot = await fresh_snapshot(backend)
     return json_response([_view(snapshot, binding) for binding in all_bindings(snapshot)])
+
+
+@routes.get("/hivewire/volume-hostnames")
+async def list_hostnames(backend: ClusterStore, request: web.Request) -> web.Response:
+    """Respond with the hostnames, by replica, for an export of the `volume` on the `node`.
+
+    This needs no quorum, because an export is a way to rescue data from a broken cluster.
+    """
+    snapshot = backend.snapshot()
+    node = find_node(snapshot, request.query.get("node", ""))
+    hostnames = hostnames_of_copy(snapshot, request.query.get("volume", ""), node.id)
+    return json_response(dict(sorted(hostnames.items())[:HOSTNAMES_MAX]))
 
 
 @routes.get("/hivewire/stale-volumes")

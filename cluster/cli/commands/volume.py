@@ -6,16 +6,18 @@ A replica that uses a volume is bound to the node that stores the volume, and ru
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
 from collections.abc import Iterable, Iterator
+from http import HTTPStatus
 from pathlib import Path
 
 import click
 
 from cluster.client.api import Client, segment
-from cluster.client.errors import CliError, DaemonUnreachableError, for_each
+from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_size
@@ -38,6 +40,7 @@ _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
 _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
 BINDINGS_PATH = "/hivewire/volume-bindings"
 _STALE_PATH = "/hivewire/stale-volumes"
+_HOSTNAMES_PATH = "/hivewire/volume-hostnames"
 _RESTORES_PATH = "/hivewire/volume-restores"
 _MOVE_WAS_CUT = (
     "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
@@ -227,12 +230,18 @@ def export(*, name: str, source: str) -> None:
     if sys.stdout.isatty():
         raise CliError("refusing to write an archive to a terminal: redirect it with >FILE")
     daemon = client()
-    node = segment(source or _only_holder(daemon, name))
-    path = f"/hivewire/nodes/{node}/hivewire/volume-exports/{segment(name)}"
+    node = source or _only_holder(daemon, name)
+    path = f"/hivewire/nodes/{segment(node)}/hivewire/volume-exports/{segment(name)}"
     before = daemon.get(f"{path}/users")
+    hostnames = _hostnames_to_export(daemon, name, node)
+    query = {"hostnames": json.dumps(hostnames)}
     try:
-        with daemon.stream(f"{path}/archive") as response, progress_display(err=True) as draw:
+        with (
+            daemon.stream(f"{path}/archive", query) as response,
+            progress_display(err=True) as draw,
+        ):
             reader = ArchiveReader(response, sys.stdout.buffer.write)
+            _check_hostnames(reader, hostnames)
             chunks = (data for _, extents in reader.members_untrusted() for _, data in extents)
             for _ in _with_progress(chunks, f"Exporting {name}", reader.size_bytes, draw):
                 pass
@@ -244,6 +253,23 @@ def export(*, name: str, source: str) -> None:
     if started or before.texts("Active"):
         use = "WARNING: it was in use, so files that changed meanwhile may be inconsistent."
     echo(f"Exported {name} ({human_size(reader.tell())}). {use}", err=True)
+
+
+def _check_hostnames(reader: ArchiveReader, expected: dict[str, object]) -> None:
+    """Raise ValueError if the node has chosen hostnames, which a restore would give to replicas."""
+    if reader.hostnames != expected:
+        raise ValueError("the node has changed the hostnames in the archive")
+
+
+def _hostnames_to_export(daemon: Client, name: str, node: str) -> dict[str, object]:
+    """Return the default hostnames of the replicas that are bound to a volume, by replica."""
+    try:
+        return daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
+    except ApiError as error:
+        # COMPAT(0.5): its managers lack the route, and record no hostnames.
+        if error.status == HTTPStatus.NOT_FOUND:
+            return {}
+        raise
 
 
 @volume.command()
@@ -274,6 +300,8 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
         result = daemon.post(_RESTORES_PATH, query, body)
     echo(f"Restored {name} on node {node}.")
     echo("Run `hivewire swarm backup`: an older backup may bind the tasks to another node.")
+    for note in result.texts("Notes"):
+        echo(note)
     if kept := result.text("KeptAs"):
         echo(f"The data that was there before is now in the volume {kept}.")
     if others := ", ".join(result.texts("LeftBehind")):

@@ -102,7 +102,7 @@ class _Scheduler:
         chosen = chosen or self._choose(task, profile, restriction)
         if chosen is None:
             return []
-        bindings = self._stateful.assign(task, chosen.node)
+        bindings, hostname = self._stateful.assign(task, chosen.node)
         ports: tuple[PortSpec, ...] = ()
         if not all(port.published_port for port in task.host_ports or ()):
             ports = self._filters.host_ports.choose(task, chosen.load.host_ports) or ()
@@ -110,7 +110,8 @@ class _Scheduler:
         if units := chosen.free_units(task) or ():
             task = replace(task, generic_resources=units)
         host = chosen.add(task)
-        return [*bindings, AssignTask(task.id, chosen.node.id, host, self._now, ports, units)]
+        assignment = AssignTask(task.id, chosen.node.id, host, self._now, ports, units, hostname)
+        return [*bindings, assignment]
 
     def error_for(self, task: Task, profile: _Profile) -> tuple[str, Reason]:
         """Return the "no suitable node" error of an unassigned task, and its code."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import io
+import json
 import stat
+import string
 import tarfile
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.volumes import tar_format
@@ -118,3 +120,16 @@ def test_holes_beyond_the_limit_are_stored_as_zeros(
         spans = [(it, it + 512) for it in (0, 1024, 2048)]
         archive = archive_of(*encode_member("/a", record, spans, file.fileno()))
     assert decode(archive)[1] == (record, [(0, b"x" * 512), (1024, (b"x" * 512 + bytes(512)) * 2)])
+
+
+_NAMES = st.sampled_from(["db.1", "db", "0123456789ab", "0123456789ab\n"]) | st.text(max_size=14)
+
+
+@given(st.recursive(st.none() | st.integers() | _NAMES, lambda it: st.dictionaries(_NAMES, it)))
+@example({"db.1": "db"})
+@example({"db.1": "0123456789ab"})
+def test_manifest_gives_only_default_hostnames(hostnames: object) -> None:
+    manifest = json.dumps(json.loads(MANIFEST) | {"hostnames": hostnames}).encode()
+    with suppress(ValueError):
+        found = ArchiveReader(io.BytesIO(archive_of(manifest=manifest))).hostnames
+        assert all(len(it) == 12 and set(it) <= set(string.hexdigits) for it in found.values())

@@ -297,7 +297,8 @@ def _check_has_no_containers(backend: LocalNode, action: str) -> None:
 def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     """Find a container on this node by ID, name or ID prefix.
 
-    A slot name such as `web.1` matches the running task `web.1.<task ID>`.
+    A slot name such as `web.1` matches the running task `web.1.<task ID>`. So does the hostname
+    that a bound replica keeps, because programs use theirs as the ID of their own container.
 
     Returns:
         The node's tasks and runtime, and the matching task.
@@ -319,6 +320,7 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
         [task for task in tasks if container_id(task.id) == text]
         or [task for task in tasks if task_name(task) == name]
         or [task for task in running if slot_name(task) == name]
+        or [task for task in running if text and task.kept_hostname == text]
         or [task for task in tasks if text and container_id(task.id).startswith(text)]
     )
     if not found:

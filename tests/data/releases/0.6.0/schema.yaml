@@ -1446,6 +1446,7 @@ cluster.model.task.Task:
   is_removed_at_end: [bool, true, 0]
   is_run_requested: [bool, true, 0]
   is_update: [bool, true, 0]
+  kept_hostname: [str, true, 3]
   meta: [Meta, true, 0]
   moved_from: [none | str, true, 0]
   node: [none | str, true, 0]
@@ -1489,6 +1490,8 @@ cluster.model.task.TaskStatus:
   state: [TaskState, true, 0]
   timestamp: [float, true, 0]
 cluster.model.volume.VolumeBinding:
+  exported_hostnames: [vartuple(tuple(str str)), true, 3]
+  hostname: [str, true, 3]
   is_released: [bool, true, 0]
   node: [str, false, 0]
   node_name: [str, false, 0]
@@ -1583,6 +1586,7 @@ cluster.runtime.shim.main:
   KILL_ALL: ['64', true, null]
   LAST_SIGNAL: [last-signal, true, null]
 cluster.state.changes.AdvanceMove:
+  exported_hostnames: [vartuple(tuple(str str)), true, 3]
   id: [str, false, 0]
   step: [MoveStep, false, 0]
 cluster.state.changes.AllocateNetwork:
@@ -1604,6 +1608,7 @@ cluster.state.changes.AssignTask:
   generic_resources: [vartuple(GenericResource), true, 0]
   host_ports: [vartuple(PortSpec), true, 0]
   id: [str, false, 0]
+  kept_hostname: [str, true, 3]
   node: [str, false, 0]
   timestamp: [float, false, 0]
 cluster.state.changes.AttachTask:

@@ -8,6 +8,7 @@ import pty
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -20,6 +21,7 @@ from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import BeginMove, Change, DeleteNode, PutVolumeBinding
+from cluster.state.kept_hostnames import hostnames_of_copy
 from cluster.state.volumes import bindings_of
 from cluster.volumes.catalog import Catalog, VolumeRequest, data_directory
 from cluster.volumes.store import VolumeStore
@@ -231,3 +233,28 @@ async def test_export_names_the_removed_node_of_a_volume(shell: Shell) -> None:
     (binding,) = bindings_of(shell.backend.snapshot(), "new")
     await shell.backend.commit([DeleteNode(binding.node)])
     assert "node w1, which was removed" in (await volume(shell, "export new", code=1)).stderr
+
+
+async def bind_hostname(shell: Shell, hostname: str) -> None:
+    (binding,) = bindings_of(shell.backend.snapshot(), "data")
+    await shell.backend.commit([PutVolumeBinding(replace(binding, hostname=hostname))])
+
+
+async def test_hostname_travels_with_the_export(shell: Shell) -> None:
+    exported, later = "1" * 12, "2" * 12
+    await bind_hostname(shell, exported)
+    archive = (await volume(shell, "export data")).stdout_bytes
+    await bind_hostname(shell, later)
+    output = (await volume(shell, "restore data --node w1 -f", archive)).stdout
+    assert f"db.1 is now {exported}, as in the archive, not {later}" in output
+    await volume(shell, "restore copy --node w1 -f", archive)
+    for name in ("data", "copy"):
+        assert hostnames_of_copy(shell.backend.snapshot(), name, WORKER.id) == {"db.1": exported}
+
+
+async def test_export_fails_if_the_node_forges_a_hostname(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forged = Mock(return_value={"db.1": "1" * 12})
+    monkeypatch.setattr("cluster.api.admin.volume_transfers.read_hostnames_untrusted", forged)
+    assert "changed the hostnames" in (await volume(shell, "export data", code=1)).stderr

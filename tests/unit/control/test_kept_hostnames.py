@@ -1,0 +1,208 @@
+"""The default hostname of a bound replica follows its data."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.control.batch import decide_all
+from cluster.control.scheduler import assign
+from cluster.control.volumes.restores import plan_restore
+from cluster.dispatch.snapshot_view import view_of
+from cluster.model.ids import NetworkId, NodeId, ServiceId
+from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL, check_features
+from cluster.model.task import TaskState, hostname, short_id, slot_name
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, ReleaseVolume
+from cluster.state.kept_hostnames import hostnames_of_copy
+from tests.unit.control.placements import DB, run
+from tests.unit.control.world import World
+
+A = NodeId("a")
+FIRST, SECOND = "1" * 12, "2" * 12
+
+
+@pytest.fixture
+def world() -> World:
+    made = World()
+    made.handle("cluster\nnode a")
+    return made
+
+
+def hostnames(world: World, *commands: str) -> dict[str, str]:
+    """Converge after each command, and return the hostname of each running replica."""
+    run(world, "run", *commands)
+    running = (it for it in world.tasks() if it.status.state is TaskState.RUNNING)
+    return {slot_name(task): hostname(task) for task in running}
+
+
+def set_level(world: World, level: int) -> None:
+    world.snapshot = replace(world.snapshot, level=level)
+
+
+def restore(world: World, exported: dict[str, str], volume: str = "data", node: str = "a") -> None:
+    move = VolumeMove("restore", (volume,), NodeId(node), NodeId(node), node, is_restore=True)
+    world.apply([BeginMove(plan_restore(world.snapshot, move, "", world.now))])
+    run(world, "run")
+    world.apply([AdvanceMove(move.id, MoveStep.INSTALL)])
+    world.apply([AdvanceMove(move.id, MoveStep.COMPLETE, tuple(exported.items()))])
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        "report db.1#1 failed\ndecide\nat 60",
+        f"{DB} image=v2",
+        f"{DB} replicas=0",
+        "delete service db",
+        "service db volumes=cache,data",
+    ],
+)
+@pytest.mark.parametrize("is_from_previous_release", [False, True])
+def test_replica_keeps_its_hostname(
+    world: World, event: str, is_from_previous_release: bool
+) -> None:
+    set_level(world, PREVIOUS_LEVEL if is_from_previous_release else LEVEL)
+    before = hostnames(world, DB)
+    (first,) = world.tasks()
+    set_level(world, LEVEL)
+    run(world, "run")
+    assert world.tasks() == [first], "recording the hostname does not touch the task"
+    world.handle(event)
+    assert set(hostnames(world).items()) <= set(before.items())
+    assert hostnames(world, f"{DB} image=v3") == before
+
+
+def test_nothing_is_recorded_until_the_last_node_is_upgraded(world: World) -> None:
+    set_level(world, PREVIOUS_LEVEL)
+    world.handle(DB)
+    check_features(decide_all(world.snapshot, world.now, world.rng), PREVIOUS_LEVEL)
+    latest = hostnames(world, "run", f"{DB} image=v2")
+    check_features(world.snapshot.volumes, PREVIOUS_LEVEL)
+    assert latest == {"db.1": short_id(world.tasks()[-1].id)}
+    set_level(world, LEVEL)
+    assert hostnames(world, "run", f"{DB} image=v3") == latest
+
+
+def test_pending_task_gets_the_hostname_of_the_task_that_ended_before_the_upgrade(
+    world: World,
+) -> None:
+    set_level(world, PREVIOUS_LEVEL)
+    before = hostnames(world, DB)
+    world.handle("report db.1#1 failed\norchestrate\nat 60\norchestrate\nallocate")
+    set_level(world, LEVEL)
+    world.apply(assign.decide(world.snapshot, world.now))
+    assert hostnames(world) == before
+
+
+def test_slot_whose_node_was_removed_to_finish_the_upgrade_keeps_its_hostname(world: World) -> None:
+    world.handle("node b")
+    set_level(world, PREVIOUS_LEVEL)
+    before = hostnames(world, DB)
+    run(world, "remove a")
+    restore(world, {}, node="b")
+    assert hostnames(world) == before
+
+
+@pytest.mark.parametrize("options", ["replicas=2", "mode=global"])
+def test_replicas_have_their_own_hostnames(world: World, options: str) -> None:
+    before = hostnames(world, "node b", f"{DB} {options}")
+    assert len(set(before.values())) == 2
+    assert hostnames(world, f"{DB} {options} image=v2") == before
+
+
+@pytest.mark.parametrize(
+    "options", [":ro", " label.hivewire.shared-volumes=true", " label.hivewire.node-bound=false"]
+)
+def test_other_replicas_get_the_short_id(world: World, options: str) -> None:
+    found = hostnames(world, DB + options)
+    assert found == {"db.1": short_id(world.tasks()[0].id)}
+
+
+def test_explicit_hostname_wins(world: World) -> None:
+    run(world, DB)
+    (task,) = world.tasks()
+    assert task.kept_hostname
+    assert hostname(replace(task, spec=replace(task.spec, hostname="mq"))) == "mq"
+
+
+def test_derived_job_neither_takes_nor_erases_the_hostname(world: World) -> None:
+    restore(world, {"db.1": FIRST})
+    job = "service job volumes=data mode=replicated-job label.hivewire.job-of=db"
+    during = hostnames(world, DB, job)
+    assert during.keys() == {"job.1"}
+    assert FIRST not in during.values()
+    assert hostnames(world, "delete service job", "at 60") == {"db.1": FIRST}
+
+
+def test_renamed_replicas_inherit_slot_by_slot(world: World) -> None:
+    old = hostnames(world, f"{DB} replicas=2")
+    new = hostnames(world, "delete service db", "service pg volumes=data replicas=3")
+    assert [new["pg.1"], new["pg.2"]] == [old["db.1"], old["db.2"]]
+    assert new["pg.3"] not in old.values()
+
+
+def test_services_that_share_a_volume_inherit_by_name_in_another_stack(world: World) -> None:
+    old = hostnames(world, "service a_mq volumes=data", "service a_init volumes=data")
+    run(world, "delete service a_mq", "delete service a_init")
+    new = hostnames(world, *(f"service b_{it} volumes=data" for it in ("init", "mq", "tool")))
+    assert [new["b_mq.1"], new["b_init.1"]] == [old["a_mq.1"], old["a_init.1"]]
+    assert len(set(new.values())) == 3
+
+
+def test_replica_gets_its_hostname_again_if_the_binding_is_lost(world: World) -> None:
+    before = hostnames(world, DB)
+    run(world, "delete service db")
+    world.apply([ReleaseVolume("data", A)])
+    assert not world.snapshot.volumes
+    assert hostnames(world, DB) == before
+
+
+def test_replica_keeps_its_hostname_with_the_copy_of_an_old_export(world: World) -> None:
+    before = hostnames(world, DB)
+    run(world, f"{DB} replicas=0")
+    restore(world, {}, "copy")
+    assert hostnames(world, "service db volumes=copy") == before
+
+
+@pytest.mark.parametrize("exporter", ["db.1", "other_db.1", "pg.2"])
+@pytest.mark.parametrize("earlier", [(), (DB, f"{DB} replicas=0"), (DB, "delete service db")])
+def test_restore_brings_the_hostname_of_the_export(
+    world: World, exporter: str, earlier: tuple[str, ...]
+) -> None:
+    run(world, *earlier)
+    restore(world, {exporter: FIRST})
+    assert set(hostnames_of_copy(world.snapshot, "data", A).values()) == {FIRST}
+    assert hostnames(world, DB) == {"db.1": FIRST}
+
+
+@pytest.mark.parametrize("is_deployed_first", [False, True])
+def test_restore_gives_each_writer_its_own_hostname(world: World, is_deployed_first: bool) -> None:
+    services = ("service b_init volumes=data", "service b_mq volumes=data")
+    if is_deployed_first:
+        run(world, *services, *(f"{it} replicas=0" for it in services))
+    restore(world, {"a_mq.1": FIRST, "a_init.1": SECOND})
+    assert hostnames(world, *services) == {"b_mq.1": FIRST, "b_init.1": SECOND}
+
+
+@pytest.mark.parametrize("exporter", ["db.1", "web.1"])
+def test_replica_with_two_volumes_takes_only_the_hostname_of_a_namesake(
+    world: World, exporter: str
+) -> None:
+    service = "service db volumes=cache,data"
+    before = hostnames(world, service)
+    run(world, f"{service} replicas=0")
+    restore(world, {exporter: FIRST})
+    assert hostnames(world, service) == ({"db.1": FIRST} if exporter == "db.1" else before)
+
+
+def test_hostname_is_reserved_while_the_replica_has_no_task(world: World) -> None:
+    world.handle(f"network net\n{DB} networks=net")
+    view = view_of(world.snapshot)
+    world.handle("run")
+    name = hostnames(world)["db.1"]
+    view = view_of(world.snapshot, view)
+    run(world, f"{DB} networks=net replicas=0")
+    for each in (view, view_of(world.snapshot, view), view_of(world.snapshot)):
+        assert each.directory[NetworkId("net")][ServiceId("db")].hostnames == (name,)
