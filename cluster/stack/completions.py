@@ -1,4 +1,4 @@
-"""Keeps a deployment from repeating a one-off task that has completed.
+"""Keeps a deployment from repeating a one-off task that has completed (pure).
 
 Invariant: a service that may be such a task becomes a server only if its file says
 `restart: always`.
@@ -8,15 +8,13 @@ Source: decisions 0075 and 0097.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import Json
 from cluster.compose.service import always_pulls
 from cluster.compose.stack import Stack
-from cluster.model.label_names import STACK_LABEL
 from cluster.model.problems import CLEAN_EXIT_REMEDY
 from cluster.model.stack.purpose import FINAL_CONDITIONS, Purpose
 from cluster.terminal.service_status import is_job, purpose_of_spec, status_of
@@ -40,17 +38,28 @@ class Completions:
         one_off_tasks: The names of the one-off tasks whose replicas have all completed.
     """
 
-    def __init__(self, daemon: Client, stack: Stack, existing: Mapping[str, JsonObject]) -> None:
-        """Read the tasks of a stack, whose deployed services `existing` has by name."""
-        self._daemon = daemon
+    def __init__(
+        self,
+        stack: Stack,
+        existing: Mapping[str, JsonObject],
+        tasks: Sequence[JsonObject],
+        nodes: Sequence[JsonObject],
+    ) -> None:
+        """Find the completed services of a stack.
+
+        Args:
+            stack: The desired stack.
+            existing: Its deployed services, by name.
+            tasks: Their tasks that have the current spec.
+            nodes: The cluster's nodes.
+        """
+        self._nodes = nodes
         self._stack = stack
         self._existing = existing
         self._desired = {str(it["Name"]): JsonObject(it) for it in stack.services}
         self._exited: set[str] = set()
         """The services, other than jobs, with at least one such task."""
         self.one_off_tasks: set[str] = set()
-        filters = {"label": [f"{STACK_LABEL}={stack.name}"], "_up-to-date": ["true"]}
-        tasks = daemon.get("/tasks", {"filters": filters}).items() if existing else []
         names = self._desired.keys() & existing.keys()
         for name in names - awaited_jobs(stack.dependencies).keys():
             service = existing[name]
@@ -68,10 +77,10 @@ class Completions:
         if states == {"complete"} and purpose_of_spec(self._desired[name]) is Purpose.ONE_OFF:
             self.one_off_tasks.add(name)
 
-    def with_fixed_image(self) -> set[str]:
+    def with_fixed_image(self) -> frozenset[str]:
         """Return the completed one-off tasks that do not follow their tags."""
         definitions = self._stack.definitions["service"]
-        return {name for name in self.one_off_tasks if not always_pulls(definitions[name])}
+        return frozenset(it for it in self.one_off_tasks if not always_pulls(definitions[it]))
 
     def compared(self, desired: Json) -> Json:
         """Return a spec as the managers compare it with its tasks, to decide on a replacement.
@@ -88,8 +97,8 @@ class Completions:
     # COMPAT(0.5): its managers replace a completed task whose restart policy has changed.
     def policy_refusal(self) -> str:
         """Return why a completed task must keep its restart policy for now, or an empty string."""
-        nodes = self._daemon.get("/nodes").items()  # any of them may become the leader
-        levels = (it.number("Description.Engine.ProtocolLevel") for it in nodes)
+        # Any node may become the leader.
+        levels = (it.number("Description.Engine.ProtocolLevel") for it in self._nodes)
         return _WOULD_REPEAT if min(levels) < _POLICY_IGNORED_LEVEL else ""
 
     def refusal(self, name: str) -> str:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,16 +12,44 @@ from pathlib import Path
 from cluster.client.errors import CliError
 from cluster.compose.environment import dotenv, read_env_files
 from cluster.compose.project import Project, load, refers_to_name
-from cluster.compose.tree import Location, Problems, YamlNode
+from cluster.compose.stack import Stack, translate
+from cluster.compose.tree import Location, Problem, Problems, YamlNode
+from cluster.stack.inputs import DeployOptions
 from cluster.stack.project_files import link_error, read_project_file
+from cluster.stack.report import compose_errors, relative_location
 from cluster.terminal.output import echo
 
+_STACK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
           "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
 """Default Compose file names. The first one that exists in the working directory is used."""
 _OVERRIDES = ("compose.override.yml", "compose.override.yaml", "docker-compose.override.yml",
               "docker-compose.override.yaml")  # fmt: skip
 """As in `docker compose`, the first one that exists is merged into a default Compose file."""
+
+
+def load_stack(options: DeployOptions) -> tuple[Project, Stack]:
+    """Load the project of a deployment, print its warnings, and translate it.
+
+    Raises:
+        CliError: If there is no Compose file, or the project or its name is invalid.
+    """
+    with compose_errors():
+        project = load_project(options.files, options.env_files, options.profiles, options.name)
+        print_warnings(project.warnings)
+        if not _STACK_NAME.fullmatch(project.name):
+            raise CliError(
+                f"invalid stack name {project.name!r}: expected up to 40 letters, digits, - and _"
+            )
+        stack = translate(project, project.name, partial(read_project_file, project.directory, ()))
+    print_warnings(stack.unset_variables)
+    return project, stack
+
+
+def print_warnings(warnings: Iterable[Problem]) -> None:
+    """Print each warning about the Compose files once."""
+    for warning in dict.fromkeys(warnings):
+        echo(f"warning: {relative_location(warning)}", err=True)
 
 
 def load_project(

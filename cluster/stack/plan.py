@@ -1,21 +1,15 @@
-"""Deploys a stack, after `cluster.compose` has translated its files into Engine API requests.
+"""Turns the desired state of a stack into steps, tries them on a manager, and performs them.
 
-The managers know networks, secrets, configs and services, but no stacks. The client therefore
-drives a deployment, in four phases:
+`try_decision` changes nothing. It has three phases:
 
 1. **Draft** one `Step` for each object: create, update or remove it.
 2. **Try** all steps in one request. A manager applies them to a copy of the cluster state, and runs
    the scheduler on that copy (`cluster.api.swarm.stack_trial`).
 3. **Review** the results: which steps are rejected, which services change, and which of those could
    not start.
-4. **Perform** the steps in stages, so that a service waits for its dependencies. A service's step
-   is an ordinary request to create or update it (`cluster.api.swarm.services`).
 
-`plan_deployment` covers the first three, which is all that `--dry-run` needs. `Deployment.perform`
-is the fourth. The command (`cluster.cli.commands.stack`) calls both, and then waits for the
-services to converge (`cluster.stack.progress`).
-
-Invariant: nothing is changed unless every step has passed the trial.
+`Plan.perform` then sends the steps in stages, so that a service waits for its dependencies. A
+service's step is an ordinary request to create or update it (`cluster.api.swarm.services`).
 
 Source: decisions 0062 (stages) and 0064 (the trial).
 """
@@ -30,54 +24,38 @@ from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.plan import StackAction, StackChange, render
 from cluster.compose.stack import Stack
-from cluster.stack.completions import Completions
+from cluster.stack.decision import Decision
 from cluster.stack.derived_jobs import parent_of
-from cluster.stack.images.resolver import ImageResolver
+from cluster.stack.images.selection import ImageChoice
+from cluster.stack.inputs import DeployOptions
 from cluster.stack.object_steps import ObjectPlanner
+from cluster.stack.observations import Observations
 from cluster.stack.prediction import obstacles, run_trial
 from cluster.stack.progress import StackMonitor
 from cluster.stack.report import Report
 from cluster.stack.service_steps import ServicePlanner
 from cluster.stack.specs import image_of
-from cluster.stack.stages import Stages, Step, with_pre_start_jobs
-from cluster.stack.storage.shared_volumes import with_shared_volumes
+from cluster.stack.stages import Stages, Step
 from cluster.terminal.output import echo, progress_display
 
 
-def plan_deployment(
-    daemon: Client,
-    stack: Stack,
-    images: ImageResolver,
-    existing: Mapping[str, JsonObject],
-    *,
-    completions: Completions,
-    is_pruned: bool,
-    is_detached: bool,
-) -> Deployment:
+def try_decision(
+    daemon: Client, decision: Decision, observed: Observations, options: DeployOptions
+) -> Plan:
     """Compute and validate the steps that deploy a stack, without changing the cluster.
-
-    Args:
-        daemon: Client for a manager.
-        stack: Desired state, translated from the Compose files.
-        images: Resolver that pins the services' images to digests.
-        existing: The stack's deployed services, by name.
-        completions: Those of them that have exited with status 0.
-        is_pruned: Remove services that are no longer in the stack.
-        is_detached: Only warn about services that could not start yet.
 
     Raises:
         CliError: If a step is rejected, or a changed service could not start. It lists all errors.
     """
-    stack = replace(stack, services=with_shared_volumes(stack.services))
-    stack = with_pre_start_jobs(stack)
-    report = Report(stack, is_detached=is_detached)
+    stack = decision.stack
+    report = Report(stack, is_detached=options.is_detached)
     objects = ObjectPlanner(daemon, stack, report)
-    services = ServicePlanner(daemon, stack, report, objects, existing, completions=completions)
+    services = ServicePlanner(daemon, decision, observed, report, objects)
 
     # 1. Draft. Removals free their ports first, and services follow the objects that they use.
-    drafts = services.draft_removals(is_pruned=is_pruned)
+    drafts = services.draft_removals(is_pruned=options.is_pruned)
     drafts += objects.draft()
-    drafts += services.draft(images)
+    drafts += services.draft()
 
     # 2. Try.
     results = run_trial(daemon, stack.name, drafts)
@@ -90,20 +68,24 @@ def plan_deployment(
         elif result.fields("Spec"):  # a service, in the form in which the manager would store it
             step = services.review(draft, result)
             report.add_warnings(step.change, result.texts("Warnings"))
-            report.add_obstacles(step.change, obstacles(daemon, step, result, images))
+            image = decision.images[step.change.name]
+            found = obstacles(daemon, step, result, image, has_login=options.has_login)
+            report.add_obstacles(step.change, found)
             steps.append(step)
         else:
             steps.append(draft)
     report.raise_errors()
-    return Deployment(daemon, stack, steps, report, services.restarted)
+    return Plan(daemon, stack, decision.images, steps, report, services.restarted)
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
+class Plan:
     """The validated steps of one `stack deploy`."""
 
     daemon: Client
     stack: Stack
+    images: Mapping[str, ImageChoice]
+    """The image of each service, by name."""
     steps: list[Step]
     report: Report
     restarted: set[str]

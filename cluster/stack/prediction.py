@@ -13,7 +13,8 @@ from cluster.compose.plan import StackAction
 from cluster.model.problems import NEW_SOURCE_REMEDY, REMEDIES, task_remedy
 from cluster.model.syntax.text import printable
 from cluster.model.task import Reason, missing_source_reason
-from cluster.stack.images.resolver import NODE_TIMEOUT_S, ImageResolver
+from cluster.stack.images.resolver import NODE_TIMEOUT_S
+from cluster.stack.images.selection import ImageChoice
 from cluster.stack.stages import Step
 from cluster.terminal.output import echo
 
@@ -42,7 +43,7 @@ def _requests(step: Step) -> Iterator[Json]:
 
 
 def obstacles(
-    daemon: Client, step: Step, result: JsonObject, images: ImageResolver
+    daemon: Client, step: Step, result: JsonObject, image: ImageChoice, *, has_login: bool
 ) -> Iterator[str]:
     """Yield the reasons why a service that has passed the trial could not start, with remedies."""
     change = step.change
@@ -51,7 +52,10 @@ def obstacles(
     if change.action is not StackAction.UNCHANGED:
         yield from _missing_sources(daemon, result)
         is_new = change.action is StackAction.CREATE or step.is_recreated
-        if error := images.refusal(step.body, is_new=is_new):
+        # An existing service keeps its stored credentials, unless the command sends new ones.
+        has_other_login = not (is_new or has_login)
+        failure = image.failed_lookup
+        if failure and (error := failure.refusal(has_other_login=has_other_login)):
             yield f"{error}\n  {REMEDIES[Reason.IMAGE]}"
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.client.errors import CliError, without_grpc_status
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
+from cluster.compose.tree import ComposeError
 from cluster.terminal.output import echo
 
 _Warning = tuple[str, str]
@@ -76,6 +78,32 @@ class Report:
             names.add(service)
             self._printed.update((name, text) for name in names)
             echo(f"{', '.join(sorted(names))}: {text}", err=True)
+
+
+class StackMessages:
+    """Prints the notes and warnings of a stack once, although it may be decided several times."""
+
+    def __init__(self, *, quiet: bool) -> None:
+        self._quiet = quiet
+        self._printed: set[str] = set()
+
+    def print_new(self, stack: Stack) -> None:
+        """Print the messages that were not printed yet. `quiet` suppresses only the notes."""
+        notes = [] if self._quiet else [f"note: {it}" for it in stack.notes]
+        warnings = [f"warning: {it}" for it in stack.warnings]
+        for line in notes + warnings:
+            if line not in self._printed:
+                self._printed.add(line)
+                echo(line, err=True)
+
+
+@contextmanager
+def compose_errors() -> Generator[None]:
+    """Turn a `ComposeError` into a `CliError` that lists its problems."""
+    try:
+        yield
+    except ComposeError as error:
+        raise CliError("\n".join(map(relative_location, error.problems))) from None
 
 
 def relative_location(place: object) -> str:

@@ -13,15 +13,16 @@ from functools import partial
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs
-from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange, differences
-from cluster.compose.stack import Stack
 from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.release import PEERS_HEADER
-from cluster.stack.completions import Completions
+from cluster.stack.decision import Decision
 from cluster.stack.derived_jobs import parent_of
-from cluster.stack.images.resolver import LOGIN_HEADER, ImageResolver, LookupFailure
+from cluster.stack.images.resolver import LOGIN_HEADER
+from cluster.stack.images.selection import ImageRequest
 from cluster.stack.object_steps import ObjectPlanner
+from cluster.stack.observations import Observations
 from cluster.stack.report import Report
 from cluster.stack.service_writes import (
     has_active_task,
@@ -63,23 +64,23 @@ _NOT_INTERRUPTIBLE = (
 
 
 class ServicePlanner:
-    """Compares a stack's services with the deployed ones, which `existing` has by name."""
+    """Compares a stack's services with the deployed ones."""
 
     def __init__(
         self,
         daemon: Client,
-        stack: Stack,
+        decision: Decision,
+        observed: Observations,
         report: Report,
         objects: ObjectPlanner,
-        existing: Mapping[str, JsonObject],
-        *,
-        completions: Completions,
     ) -> None:
-        self._completions = completions
+        stack = decision.stack
         self._daemon = daemon
+        self._images = decision.images
+        self._existing = observed.services
+        self._completions = observed.completions
         self._report = report
         self._objects = objects
-        self._existing = existing
         self._specs = {str(spec["Name"]): JsonObject(spec) for spec in stack.services}
         self._awaited = awaited_jobs(stack.dependencies)
         self.restarted: set[str] = set()
@@ -99,10 +100,10 @@ class ServicePlanner:
                 steps.append(Step(change, remove, removed=service.fields("Spec")))
         return steps
 
-    def draft(self, images: ImageResolver) -> list[Step]:
+    def draft(self) -> list[Step]:
         """Return a step that creates or updates each service."""
-        steps = [self._draft(name, images) for name in self._specs]
-        self._check_lookups(images)
+        steps = [self._draft(name) for name in self._specs]
+        self._check_lookups()
         return steps
 
     def review(self, draft: Step, result: JsonObject) -> Step:
@@ -137,10 +138,14 @@ class ServicePlanner:
             return Step(unchanged, partial(self._store_login, name, draft.login))
         return Step(unchanged)
 
-    def _draft(self, name: str, images: ImageResolver) -> Step:
-        spec, headers = images.pinned(self._specs[name].fields(), self._image_source(name))
-        if name in images.frozen and (tag := images.held_back.get(name)):
-            self._report.warnings.append((name, _HELD_BACK.format(tag=tag, service=name)))
+    def _draft(self, name: str) -> Step:
+        choice = self._images[name]
+        spec = choice.image.applied_to(self._specs[name])
+        headers = choice.login
+        # A `pre_start` job that shares the image needs no warning of its own.
+        if choice.is_held_back and choice.request.source == name:
+            warning = _HELD_BACK.format(tag=choice.request.image, service=name)
+            self._report.warnings.append((name, warning))
         existing = self._existing.get(name)
         is_recreated = existing is not None and must_recreate(existing, spec)
         if existing is None:
@@ -181,24 +186,16 @@ class ServicePlanner:
         for text in response.texts("Warnings"):
             self._report.print_warning(name, text)
 
-    def _image_source(self, name: str) -> JsonObject | None:
-        """Return the deployed spec whose digest a service may keep. A job follows its parent."""
-        spec = self._specs[name]
-        image = spec.fields("Labels").get(IMAGE_LABEL)
-        source = self._existing.get(parent_of(spec))
-        if source is None or source.fields("Spec.Labels").get(IMAGE_LABEL) != image:
-            source = self._existing.get(name)
-        return source.at("Spec") if source else None
-
-    def _check_lookups(self, images: ImageResolver) -> None:
+    def _check_lookups(self) -> None:
         """Reject the services whose tags may have moved, and name one remedy for all of them."""
-        failures: list[LookupFailure] = []
-        for name, spec in self._specs.items():
-            if failure := images.lookup_failure(spec.fields(), self._image_source(name)):
+        rejected: list[ImageRequest] = []
+        for name, choice in self._images.items():
+            failure = choice.failed_lookup
+            if failure is not None and failure.is_tag:
                 self._report.reject("service", name, failure.message)
-                failures.append(failure)
-        if failures:
-            can_keep_all = all(it.is_deployed for it in failures)
+                rejected.append(choice.request)
+        if rejected:
+            can_keep_all = all(it.deployed is not None for it in rejected)
             self._report.errors.append(_KEEP_IMAGES if can_keep_all else _SKIP_LOOKUPS)
 
     def _check_renamed(self, old: JsonObject) -> None:

@@ -10,21 +10,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import (
-    Condition,
     Dependencies,
     Dependency,
     awaited_jobs,
-    pre_start_name,
 )
 from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
-from cluster.stack.derived_jobs import derived_job
 from cluster.stack.progress import ServiceFailedError, StackMonitor
 from cluster.stack.service_writes import NotYetError
 from cluster.terminal.output import echo
@@ -46,21 +43,6 @@ class Step:
     """The spec of the service that the step removes, if any."""
     login: str = field(default="", repr=False)
     """The `X-Registry-Auth` header of a service's request, if any."""
-
-
-def with_pre_start_jobs(stack: Stack) -> Stack:
-    """Return the stack with a job for each `pre_start` step, and the dependencies on it (pure)."""
-    services: list[Json] = []
-    dependencies = dict(stack.dependencies)
-    for spec in stack.services:
-        name = str(spec["Name"])
-        for number, changes in enumerate(stack.pre_start.get(name, ()), 1):
-            job = pre_start_name(name, number)
-            services.append(derived_job(JsonObject(spec), job, changes))
-            dependencies[job] = dependencies.get(name, {})
-            dependencies[name] = {job: Dependency(Condition.COMPLETED)}
-        services.append(spec)
-    return replace(stack, services=services, dependencies=dependencies, pre_start={})
 
 
 def gates(stack: Stack, steps: Sequence[Step]) -> Dependencies:

@@ -161,20 +161,21 @@ def _with_pinned_image(
         CliError: If an update cannot look up its tag. The nodes would start the image that they
             have stored under that tag, so the update would succeed with the old version.
     """
-    from cluster.stack.images.resolver import ImageResolver, login_header  # noqa: PLC0415  (slow import)
+    from cluster.stack.images import resolver, selection  # noqa: PLC0415  (slow import)
 
-    has_login = bool(options["with_registry_auth"])
+    image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
+    headers = resolver.login_header(image) if options["with_registry_auth"] else {}
     if options["no_resolve_image"] or (is_update and not options["image"]):
-        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
-        return spec, login_header(image) if has_login else {}
-    images = ImageResolver(daemon, "always", has_login=has_login)
-    pinned, headers = images.pinned(spec)
-    if failure := images.lookup_failure(spec):
+        return spec, headers
+    found = resolver.look_up(daemon, image, headers)
+    if isinstance(found, selection.PinnedImage):
+        return found.applied_to(JsonObject(spec)), headers
+    if found is not None and found.is_tag:
         if is_update:
             remedy = "To let each node pull the tag itself, pass `--no-resolve-image`."
-            raise CliError(f"{failure.message}\n{remedy}\nNothing was changed.")
-        echo(f"warning: {failure.message}\n  Each node will pull the tag itself", err=True)
-    return pinned, headers
+            raise CliError(f"{found.message}\n{remedy}\nNothing was changed.")
+        echo(f"warning: {found.message}\n  Each node will pull the tag itself", err=True)
+    return selection.PinnedImage(image).applied_to(JsonObject(spec)), headers
 
 
 @service.command()

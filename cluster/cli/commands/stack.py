@@ -6,11 +6,8 @@ noticeably slow down `stack ls`, `ps` and `services`.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, TypeVar
 
 import click
 
@@ -22,26 +19,17 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.release import RELEASE_LABEL
-from cluster.stack.lock import UNKNOWN_START, check_not_overtaken, locked, read_start
+from cluster.stack.lock import check_not_overtaken, locked, read_start
 from cluster.terminal.options import client, detach_options, format_option, list_options
 from cluster.terminal.output import Table, echo, image_name, show, time_fields
 from cluster.terminal.values import filters as parse_filters
 
-if TYPE_CHECKING:
-    from cluster.compose.project import Project
-    from cluster.compose.stack import Stack
-    from cluster.compose.tree import Problem
-    from cluster.stack.images.resolver import ImageResolver
-    from cluster.stack.plan import Deployment
-
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
 _RELEASE_COLUMNS = ("Release", "Created", "User", "Commit", "Result", "Images")
 _registry_auth_option = click.option(
     "--with-registry-auth", is_flag=True, help="Send your registry credentials to the nodes."
 )
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-_Result = TypeVar("_Result")
 
 
 @click.group()
@@ -149,52 +137,25 @@ def deploy(
     Changes are applied in stages, along `depends_on` and `pre_start`. --detach skips only the wait
     after the last stage.
     """
-    from cluster.stack.images.build import StackBuild, images_to_keep, wait_for_copies  # noqa: PLC0415
-    from cluster.stack.images.resolver import ImageResolver  # noqa: PLC0415
-    from cluster.stack.progress import wait_until_up  # noqa: PLC0415
-    from cluster.stack.releases.history import History  # noqa: PLC0415
-    from cluster.stack.releases.recording import Recorder  # noqa: PLC0415
+    from cluster.stack.deploy import deploy_stack  # noqa: PLC0415
+    from cluster.stack.images.selection import ResolveMode  # noqa: PLC0415
+    from cluster.stack.inputs import DeployOptions  # noqa: PLC0415
 
-    start = UNKNOWN_START if dry_run else read_start(client())
-    project = _load(files, env_files, profiles, name)
-    desired = _translated(project)
-    daemon = client() if dry_run else _locked_client(desired.name, start)
-    if not desired.services and not prune:
-        raise CliError(
-            "nothing to deploy: the Compose file has no services, or all of them belong to "
-            "inactive profiles. To activate a profile, use --profile"
-        )
-    images = ImageResolver(daemon, resolve_image, has_login=with_registry_auth)
-    recorder = Recorder(daemon, desired, images, Path(project.directory), start)
-    builds = None
-    if build is False:
-        images.built = dict.fromkeys(images_to_keep(daemon, desired), "")
-    elif desired.builds:
-        builds = StackBuild(daemon, desired, project, builder, may_replace_pulled=bool(build))
-        images.built = {it.image: "" for it in desired.builds}
-    plan = _planner(daemon, desired, project, images, prune=prune, detach=detach, quiet=quiet)
-    deployment = plan()
-    before = History(daemon, desired.name)
-    recorder.check_history(before)
-    if dry_run:
-        echo(
-            "\n".join([*(builds.lines() if builds else ()), *deployment.lines(is_built=not builds)])
-        )
-        deployment.report.print_warnings(is_dry_run=True)
-        return
-    if builds:  # plan again, with the new digests and the cluster's current state
-        images.built = builds.run(quiet=quiet)
-        deployment = plan()
-        before = History(daemon, desired.name)
-    if not quiet:
-        echo("\n".join(deployment.lines()))
-    with recorder.recording(before, deployment, detach=detach, quiet=quiet):
-        deployment.perform(before.past, quiet=quiet)
-        if not detach:
-            is_unchanged = not deployment.has_changes()
-            wait_until_up(daemon, desired.name, before.past, quiet=quiet, is_unchanged=is_unchanged)
-    if not detach:
-        wait_for_copies(daemon, desired.name, quiet=quiet)
+    options = DeployOptions(
+        name=name,
+        files=files,
+        env_files=env_files,
+        profiles=profiles,
+        is_pruned=prune,
+        is_dry_run=dry_run,
+        builder=builder,
+        build=build,
+        resolve_image=ResolveMode(resolve_image),
+        has_login=with_registry_auth,
+        is_detached=detach,
+        quiet=quiet,
+    )
+    deploy_stack(client(), options)
 
 
 @stack.command()
@@ -250,16 +211,16 @@ def rollback(
     from cluster.stack.releases.rollback import roll_back  # noqa: PLC0415
 
     start = read_start(client())
-    found = History(_locked_client(name, start), name)
-    roll_back(
-        found,
-        release,
-        start=start,
-        yes=yes,
-        has_login=with_registry_auth,
-        detach=detach,
-        quiet=quiet,
-    )
+    with locked(client(), name, start) as daemon:
+        roll_back(
+            History(daemon, name),
+            release,
+            start=start,
+            yes=yes,
+            has_login=with_registry_auth,
+            detach=detach,
+            quiet=quiet,
+        )
 
 
 @stack.command()
@@ -276,106 +237,19 @@ def config(
     from cluster.compose.project import SECTIONS  # noqa: PLC0415
     from cluster.compose.reader import write_yaml  # noqa: PLC0415
     from cluster.compose.tree import plain  # noqa: PLC0415
+    from cluster.stack.loading import load_project, print_warnings  # noqa: PLC0415
+    from cluster.stack.report import compose_errors  # noqa: PLC0415
 
-    project = _checked(printable, _load(files, env_files, profiles))
+    with compose_errors():
+        project = load_project(files, env_files, profiles)
+        print_warnings(project.warnings)
+        project = printable(project)
     found: dict[str, object] = {"name": project.name} if project.name else {}
     for section in SECTIONS:
         nodes: Mapping[str, Any] = getattr(project, section)
         if nodes:
             found[section] = {name: plain(node) for name, node in nodes.items()}
     click.echo(write_yaml(escaped(found)), nl=False)
-
-
-def _load(
-    files: tuple[str, ...], env_files: tuple[str, ...], profiles: tuple[str, ...], name: str = ""
-) -> Project:
-    from cluster.stack.loading import load_project  # noqa: PLC0415
-
-    project = _checked(load_project, files, env_files, profiles, name)
-    _warn(project.warnings)
-    return project
-
-
-def _warn(warnings: Iterable[Problem]) -> None:
-    from cluster.stack.report import relative_location  # noqa: PLC0415
-
-    for warning in dict.fromkeys(warnings):
-        echo(f"warning: {relative_location(warning)}", err=True)
-
-
-def _locked_client(name: str, start: int) -> Client:
-    """Return a client that holds the lock of a stack until the command ends."""
-    return click.get_current_context().with_resource(locked(client(), name, start))
-
-
-def _planner(
-    daemon: Client,
-    desired: Stack,
-    project: Project,
-    images: ImageResolver,
-    *,
-    prune: bool,
-    detach: bool,
-    quiet: bool,
-) -> Callable[[], Deployment]:
-    """Return a function that plans with the current images, and prints each message only once."""
-    from cluster.stack.completions import Completions  # noqa: PLC0415
-    from cluster.stack.plan import plan_deployment  # noqa: PLC0415
-    from cluster.stack.storage.local_sources import with_storage  # noqa: PLC0415
-
-    shown: set[str] = set()
-
-    def plan() -> Deployment:
-        existing = {it.text("Spec.Name"): it for it in _members(daemon, "/services", desired.name)}
-        completions = Completions(daemon, desired, existing)
-        images.frozen = completions.with_fixed_image()
-        deployment = attempt(existing, completions)
-        if images.frozen & deployment.restarted:  # those run anyway, and need their volumes
-            images.frozen -= deployment.restarted
-            deployment = attempt(existing, completions)
-        return deployment
-
-    def attempt(existing: Mapping[str, JsonObject], completions: Completions) -> Deployment:
-        stored = _checked(with_storage, daemon, desired, project, images, existing)
-        notes = [] if quiet else [f"note: {it}" for it in stored.notes]
-        for line in (*notes, *(f"warning: {it}" for it in stored.warnings)):
-            if line not in shown:
-                shown.add(line)
-                echo(line, err=True)
-        return plan_deployment(
-            daemon,
-            stored,
-            images,
-            existing,
-            completions=completions,
-            is_pruned=prune,
-            is_detached=detach,
-        )
-
-    return plan
-
-
-def _checked(function: Callable[..., _Result], *arguments: object) -> _Result:
-    """Call a function of `cluster.compose`, and convert its errors to a `CliError`."""
-    from cluster.compose.tree import ComposeError  # noqa: PLC0415
-    from cluster.stack.report import relative_location  # noqa: PLC0415
-
-    try:
-        return function(*arguments)
-    except ComposeError as error:
-        raise CliError("\n".join(map(relative_location, error.problems))) from None
-
-
-def _translated(project: Project) -> Stack:
-    from cluster.compose.stack import translate  # noqa: PLC0415
-    from cluster.stack.project_files import read_project_file  # noqa: PLC0415
-
-    name = project.name
-    if not _NAME.fullmatch(name):
-        raise CliError(f"invalid stack name {name!r}: expected up to 40 letters, digits, - and _")
-    desired = _checked(translate, project, name, partial(read_project_file, project.directory, ()))
-    _warn(desired.unset_variables)
-    return desired
 
 
 @stack.command("ls")

@@ -1,4 +1,4 @@
-"""Resolves the image tags of services to digests, and reads registry credentials.
+"""Looks up the digests of image tags, for `selection`, and reads registry credentials.
 
 An upload takes over its name in the whole cluster, so a build also concerns other stacks. This
 module therefore also compares the images that a stack builds with those that services run.
@@ -9,22 +9,29 @@ from __future__ import annotations
 import base64
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 from pathlib import Path
 
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.compose.build import Build
-from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.fields import Json
 from cluster.images.inventory import is_image_id
 from cluster.images.reference import parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.label_names import STACK_LABEL
+from cluster.stack.images.selection import (
+    FailedLookup,
+    Headers,
+    ImageFacts,
+    ImageRequest,
+    Lookup,
+    PinnedImage,
+)
 
 DOCKER_HUB = "docker.io"
 LOGIN_HEADER = "X-Registry-Auth"
@@ -33,180 +40,52 @@ _HUB_LOGIN = "https://index.docker.io/v1/"
 
 NODE_TIMEOUT_S = 10.0
 """Time for another node to report the ID of an image."""
-_DENIALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-"""Docker Hub also denies access to a repository that does not exist."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Pinned:
-    """An image reference with its digest, and the platforms that the image supports."""
+def look_up_all(
+    daemon: Client,
+    requests: Iterable[ImageRequest],
+    known: Mapping[str, Lookup],
+    *,
+    has_login: bool,
+) -> ImageFacts:
+    """Send the lookups of some services' requests concurrently, and each only once.
 
-    image: str
-    platforms: object = None
-
-
-@dataclass(frozen=True, slots=True)
-class LookupFailure:
-    """A tag that a service would follow, and whose digest is unknown."""
-
-    message: str
-    """The tag and the registry's answer, followed by advice if the registry denied access."""
-    is_deployed: bool
-    """Whether the service already has this tag, so that it could keep its image."""
-
-
-class ImageResolver:
-    """Pins service images to digests, so that all nodes run the same content.
-
-    The registry is queried at most once per image. The digest and the supported platforms are
-    written to the service spec in the same form as the Docker CLI writes them. Otherwise,
-    redeploying an unchanged stack with the other CLI would change the spec.
-
-    Several threads may use it at once, each for another image.
+    Args:
+        daemon: Client that queries registries through the daemon.
+        requests: The requests.
+        known: Earlier results, which are reused.
+        has_login: Send the user's registry credentials.
     """
-
-    def __init__(self, daemon: Client, resolve: str, *, has_login: bool) -> None:
-        """Create a resolver with an empty cache.
-
-        Args:
-            daemon: Client that queries registries through the daemon.
-            resolve: When to query the registry: `always`, `changed` or `never`.
-            has_login: Send the user's registry credentials with requests.
-        """
-        self._daemon = daemon
-        self._resolve = resolve
-        self._has_login = has_login
-        self._known: dict[str, _Pinned | None] = {}
-        self._volumes: dict[str, list[str]] = {}
-        self._errors: dict[str, ApiError] = {}
-        self.built: dict[str, str] = {}
-        """The digest of each image that the stack builds, or an empty string before its upload."""
-        self.frozen: set[str] = set()
-        """The completed services, which no result of a lookup may change and thereby run again."""
-        self.held_back: dict[str, str] = {}
-        """The tag of each frozen service that has moved to another digest."""
-
-    def pinned(self, spec: Json, stored: JsonObject | None = None) -> tuple[Json, dict[str, str]]:
-        """Return a copy of a service spec whose image reference includes a digest.
-
-        Args:
-            spec: Desired service spec.
-            stored: Spec of the service as currently deployed, if any. If it has the same image tag,
-                its digest is reused when the registry lookup is skipped or fails. Call
-                `lookup_failure` before deploying the result.
-
-        Returns:
-            The new spec, and the registry authentication headers for the create or update request.
-        """
-        document = JsonObject(spec)
-        image = document.text("TaskTemplate.ContainerSpec.Image")
-        headers = self._login(image)
-        before = _deployed_image(document, stored)
-        if image in self.built:
-            return _with_image(document, self._uploaded(image) or before or _Pinned(image)), {}
-        found = self._resolved(image, headers) if self._should_resolve(before) else None
-        if found and before and stored and stored.text("Name") in self.frozen:
-            if "@" in before.image and found.image != before.image:
-                self.held_back[stored.text("Name")] = image
-            found = before
-        return _with_image(document, found or before or _Pinned(image)), headers
-
-    def lookup_failure(self, spec: Json, stored: JsonObject | None = None) -> LookupFailure | None:
-        """Return why `pinned`, after a call with the same arguments, could not follow a tag.
-
-        A digest or an image ID cannot move, and a frozen service would ignore the answer.
-        """
-        document = JsonObject(spec)
-        image = document.text("TaskTemplate.ContainerSpec.Image")
-        before = _deployed_image(document, stored)
-        error = self._errors.get(image)
-        is_tag = "@" not in image and not is_image_id(image)
-        if error is None or not is_tag or not self._should_resolve(before):
-            return None
-        if before and stored and stored.text("Name") in self.frozen:
-            return None
-        message = f"failed to look up {image}: {error.reason}"
-        if error.status in _DENIALS:
-            message += "\n  For a private image, log in and pass --with-registry-auth"
-        return LookupFailure(message, is_deployed=before is not None)
-
-    def volumes(self, image: str, headers: dict[str, str]) -> list[str] | None:
-        """Return the `VOLUME` paths of a tag that `pinned` has found in a registry, or None."""
-        if image not in self._volumes and (known := self._known.get(image)):
-            with suppress(ApiError):
-                found = self._daemon.get(f"/distribution/{known.image}/volumes", headers=headers)
-                self._volumes[image] = found.texts("Volumes")
-        return self._volumes.get(image)
-
-    def refusal(self, spec: Json, *, is_new: bool) -> str:
-        """Return why the registry does not serve the digest in a spec, or an empty string.
-
-        A registry that cannot be reached does not count, because other nodes may have the image.
-
-        Args:
-            spec: A result of `pinned`.
-            is_new: Whether the service is new. An existing one may have stored credentials.
-        """
-        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
-        error = self._errors.get(image)
-        denials = _DENIALS if is_new or self._has_login else ()
-        if "@" not in image or error is None:
-            return ""
-        if error.status not in (HTTPStatus.NOT_FOUND, *denials):
-            return ""
-        return f"failed to find {image} in its registry: {error.reason}"
-
-    def _should_resolve(self, deployed: _Pinned | None) -> bool:
-        return self._resolve == "always" or (self._resolve == "changed" and deployed is None)
-
-    def _uploaded(self, image: str) -> _Pinned | None:
-        """Pin a built image to the digest of this upload, even if another client moved its tag."""
-        if not self.built[image]:
-            return None
-        pinned = replace(parse_reference(image), digest=self.built[image]).familiar()
-        found = self._resolved(pinned, {})
-        return _Pinned(pinned, found.platforms if found else None)
-
-    def _resolved(self, image: str, headers: dict[str, str]) -> _Pinned | None:
-        """Query the registry for an image, or return None if it is not a known container image."""
-        if not is_container_image(image):
-            return None
-        if image not in self._known:
-            try:
-                reference = parse_reference(image)
-                response = self._daemon.get(f"/distribution/{image}/json", headers=headers)
-                pinned = replace(reference, digest=response.text("Descriptor.digest"))
-                platforms = [_platform(it) for it in response.items("Platforms")]
-                self._known[image] = _Pinned(pinned.familiar(), platforms)
-            except InvalidArgumentError:
-                self._known[image] = None  # the manager rejects the spec
-            except ApiError as error:
-                self._errors[image] = error
-                self._known[image] = None
-        return self._known[image]
-
-    def _login(self, image: str) -> dict[str, str]:
-        return login_header(image) if self._has_login else {}
+    logins: dict[str, Headers] = {}
+    queries: dict[str, Headers] = {}
+    for request in requests:
+        if has_login and not request.is_built:
+            logins[request.image] = login_header(request.image)
+        if request.query is not None and request.query not in known:
+            queries[request.query] = logins.get(request.image, {})
+    answers = daemon.read_each(lambda image: look_up(daemon, image, queries[image]), queries)
+    return ImageFacts({**known, **dict(zip(queries, answers, strict=True))}, logins)
 
 
-def _deployed_image(spec: JsonObject, stored: JsonObject | None) -> _Pinned | None:
-    """Return the image of the `stored` spec, if it was deployed with the same `image` key."""
-    requested = spec.fields("Labels").get(IMAGE_LABEL)
-    if stored is None or stored.fields("Labels").get(IMAGE_LABEL) != requested:
+def look_up(daemon: Client, image: str, login: Headers) -> Lookup:
+    """Ask a manager for the digest and the platforms of an uploaded image, or of a registry's."""
+    if not is_container_image(image):
         return None
-    return _Pinned(
-        stored.text("TaskTemplate.ContainerSpec.Image"),
-        stored.get("TaskTemplate.Placement.Platforms"),
-    )
+    try:
+        reference = parse_reference(image)
+        response = daemon.get(f"/distribution/{image}/json", headers=login)
+    except InvalidArgumentError:
+        return None  # the manager rejects the spec
+    except ApiError as error:
+        return FailedLookup(image, error.status, error.reason, is_tag=is_tag(image))
+    pinned = replace(reference, digest=response.text("Descriptor.digest"))
+    return PinnedImage(pinned.familiar(), [_platform(it) for it in response.items("Platforms")])
 
 
-def _with_image(spec: JsonObject, pinned: _Pinned) -> Json:
-    task = spec.fields("TaskTemplate")
-    placement = {**spec.fields("TaskTemplate.Placement"), "Platforms": pinned.platforms}
-    if not pinned.platforms:
-        del placement["Platforms"]
-    task["ContainerSpec"] = {**spec.fields("TaskTemplate.ContainerSpec"), "Image": pinned.image}
-    return {**spec.fields(), "TaskTemplate": {**task, "Placement": placement}}
+def is_tag(image: str) -> bool:
+    """Return whether a reference can move, unlike a digest, an image ID or a host's program."""
+    return is_container_image(image) and "@" not in image and not is_image_id(image)
 
 
 def _platform(found: JsonObject) -> Json:

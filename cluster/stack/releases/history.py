@@ -64,7 +64,8 @@ class History:
         Raises:
             CliError: If the user may not read them, or a release has a newer format.
         """
-        self.daemon, self.stack = daemon, stack
+        self.daemon = daemon
+        self.stack = stack
         lists = daemon.get_all(
             ("/services", self._query()),
             ("/tasks", self._query()),

@@ -9,13 +9,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from cluster.client.api import Client
 from cluster.client.errors import CliError
-from cluster.client.json_object import JsonObject
-from cluster.compose.stack import Stack
 from cluster.model.syntax.text import short_image
-from cluster.stack.images.resolver import ImageResolver
-from cluster.stack.plan import Deployment
+from cluster.stack.inputs import Inputs
+from cluster.stack.plan import Plan
 from cluster.stack.progress import ServiceFailedError
 from cluster.stack.releases.history import History
 from cluster.stack.releases.release import Result
@@ -34,105 +31,86 @@ _CHOOSE = (
 )
 
 
-class Recorder:
-    """The part of one `stack deploy` that concerns releases."""
+def check_history(history: History, plan: Plan, start: int) -> None:
+    """Check that a deployment undoes neither a later deployment nor a rollback.
 
-    def __init__(
-        self, daemon: Client, stack: Stack, images: ImageResolver, source: Path, start: int
-    ) -> None:
-        """Prepare the record of a deployment whose Compose file is in the directory `source`.
+    Call it before building, when a built image is still the one that its services run. A build is a
+    request for its result, even if that was rolled back.
 
-        `start` is the result of `cluster.stack.lock.read_start`.
-        """
-        self._daemon = daemon
-        self._stack = stack
-        self._images = images
-        self._source = source
-        self._start = start
+    Args:
+        history: The stack before the deployment.
+        plan: The deployment.
+        start: The start of the command (`cluster.stack.lock.read_start`).
 
-    def check_history(self, history: History) -> None:
-        """Check that the deployment undoes neither a later deployment nor a rollback.
-
-        Call it after planning and before building, when built images and completed services still
-        resolve to the image that they run.
-
-        Raises:
-            CliError: If it would.
-        """
-        history.check_order(self._start)
-        self._reject_rolled_back_images(history)
-
-    def _reject_rolled_back_images(self, history: History) -> None:
-        """Check that no service's unchanged tag resolves to an image that was rolled back."""
-        rejected = {image for it in history.releases if it.is_rolled_back for image in it.images}
-        rejected -= {image for it in history.releases if it.is_good for image in it.images}
-        selected = self._selected(history)
-        for spec in map(JsonObject, self._stack.services):
-            name, tag = spec.text("Name"), image_of(spec)
-            running = image_of(history.state.specs.get(name, spec))
-            image = selected[name]
-            has_same_tag = "@" not in tag and running.startswith(f"{image.partition('@')[0]}@")
-            if has_same_tag and image in rejected - {running}:
-                remedy = _MOVE_TAG if tag in {it.image for it in self._stack.builds} else _CHOOSE
-                raise CliError(
-                    f"failed to deploy {name}: {short_image(image)} was rolled back. "
-                    f"{remedy.format(tag=tag, running=running, image=image)}\nNothing was changed."
-                )
-
-    def _selected(self, history: History) -> dict[str, str]:
-        """Return the image that the deployment selects for each service."""
-        specs = ((str(it["Name"]), it) for it in self._stack.services)
-        return {
-            name: image_of(JsonObject(self._images.pinned(spec, history.state.specs.get(name))[0]))
-            for name, spec in specs
-        }
-
-    @contextmanager
-    def recording(
-        self, before: History, deployment: Deployment, *, detach: bool, quiet: bool
-    ) -> Generator[None]:
-        """Record the result of the block, which performs `deployment` and waits for it.
-
-        Raises:
-            CliError: If the block fails. If the managers rolled back a service, the other services
-                that the deployment updated are rolled back first.
-        """
-        result, is_rolled_back = Result.INTERRUPTED, False
-        try:
-            yield
-            result = Result.DETACHED if detach else Result.SUCCEEDED
-        except CliError as error:
-            result = Result.FAILED
-            if not (isinstance(error, ServiceFailedError) and error.rolled_back):
-                raise
-            error.show()
-            is_rolled_back = True
-            updated = {it.name for it in deployment.applied if it.kind == "service"}
-            raise CliError(_roll_back(before, updated, error.rolled_back, quiet=quiet)) from None
-        finally:
-            try:
-                self._record(before, deployment, result, is_rolled_back=is_rolled_back)
-            except CliError as error:
-                echo(f"warning: failed to record the release: {error.message}", err=True)
-
-    def _record(
-        self, before: History, deployment: Deployment, result: Result, *, is_rolled_back: bool
-    ) -> None:
-        after = History(self._daemon, self._stack.name)
-        images = sorted(set(self._selected(before).values()))
-        last = before.releases[-1] if before.releases else None
-        if deployment.has_changes() or last is None:
-            commit = _commit(self._source)
-            after.add(
-                result, images, _user(), commit, is_rolled_back=is_rolled_back, start=self._start
+    Raises:
+        CliError: If it would.
+    """
+    history.check_order(start)
+    rejected = {image for it in history.releases if it.is_rolled_back for image in it.images}
+    rejected -= {image for it in history.releases if it.is_good for image in it.images}
+    built = {it.image for it in plan.stack.builds}
+    for name, choice in plan.images.items():
+        if name not in history.state.specs:
+            continue
+        tag = choice.request.image
+        image = choice.reference
+        running = image_of(history.state.specs[name])
+        # Another tag, or a digest in the file, is a request for that image.
+        has_same_tag = "@" not in tag and running.startswith(f"{image.partition('@')[0]}@")
+        if has_same_tag and image != running and image in rejected:
+            remedy = _MOVE_TAG if tag in built else _CHOOSE
+            raise CliError(
+                f"failed to deploy {name}: {short_image(image)} was rolled back. "
+                f"{remedy.format(tag=tag, running=running, image=image)}\nNothing was changed."
             )
-            if last:
-                before.save(last)
-        else:
-            if result is Result.SUCCEEDED and last is before.current and last.images == images:
-                last = replace(last, result=result)  # its services have recovered
-            before.save(last, self._start)
-        after.prune()
+
+
+@contextmanager
+def recording(before: History, plan: Plan, inputs: Inputs, start: int) -> Generator[None]:
+    """Record the result of the block, which performs `plan` and waits for it.
+
+    Raises:
+        CliError: If the block fails. If the managers rolled back a service, the other services
+            that the deployment updated are rolled back first.
+    """
+    result = Result.INTERRUPTED
+    is_rolled_back = False
+    try:
+        yield
+        result = Result.DETACHED if inputs.options.is_detached else Result.SUCCEEDED
+    except CliError as error:
+        result = Result.FAILED
+        if not (isinstance(error, ServiceFailedError) and error.rolled_back):
+            raise
+        error.show()
+        is_rolled_back = True
+        updated = {it.name for it in plan.applied if it.kind == "service"}
+        summary = _roll_back(before, updated, error.rolled_back, quiet=inputs.options.quiet)
+        raise CliError(summary) from None
+    finally:
+        try:
+            _record(before, plan, inputs, start, result, is_rolled_back=is_rolled_back)
+        except CliError as error:
+            echo(f"warning: failed to record the release: {error.message}", err=True)
+
+
+def _record(
+    before: History, plan: Plan, inputs: Inputs, start: int, result: Result, *, is_rolled_back: bool
+) -> None:
+    """Add a release or, if the deployment has changed nothing, update the last one."""
+    after = History(before.daemon, before.stack)
+    images = sorted({plan.images[str(it["Name"])].reference for it in inputs.stack.services})
+    last = before.releases[-1] if before.releases else None
+    if plan.has_changes() or last is None:
+        commit = _commit(Path(inputs.project.directory))
+        after.add(result, images, _user(), commit, is_rolled_back=is_rolled_back, start=start)
+        if last:
+            before.save(last)
+    else:
+        if result is Result.SUCCEEDED and last is before.current and last.images == images:
+            last = replace(last, result=result)  # its services have recovered
+        before.save(last, start)
+    after.prune()
 
 
 def _roll_back(before: History, updated: set[str], failed: frozenset[str], *, quiet: bool) -> str:

@@ -1,49 +1,40 @@
 """Gives the `VOLUME` paths of a service's image named volumes, as far as it expects that (pure).
 
-Invariants:
-- The name of such a volume depends only on the stack, the service and the path. Its suffix is the
-  slot, because replicas do not share an anonymous volume either.
-- Once it is deployed, it stays mounted until the file mounts something else at its path.
-- Neither it nor new storage in the file takes the place of an anonymous volume that still exists.
-- No printed command replaces a volume that has data.
+Docker gives such a path an anonymous volume. Compose hands that volume to the next container, but
+each task of a service gets a new one. A service that was written for Compose therefore gets a
+*generated* volume instead, which has a name.
 
-Source: `docs/decisions/0074-image-volumes.md`.
+Invariants:
+- The name of a generated volume depends only on the stack, the service and the path. Its suffix is
+  the slot, because replicas do not share an anonymous volume either.
+- Once it is deployed, it stays mounted until the file mounts something else at its path.
+
+Source: decision 0074.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from posixpath import normpath
 
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
+from cluster.compose.tree import YamlNode
 from cluster.model.container import Mount, MountKind
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
 from cluster.model.templates import is_template
 from cluster.stack.derived_jobs import is_job_spec
-from cluster.stack.storage.shipping import container_of, hashed_name
+from cluster.stack.specs import CONTAINER
+from cluster.stack.storage.shipping import hashed_name
 
 _SLOT = "{{.Task.Slot}}"
 _NAME = re.compile(rf"[^/]*-[0-9a-f]{{10}}\.([0-9]+|{re.escape(_SLOT)})")
-
-
-@dataclass(frozen=True, slots=True)
-class AnonymousVolume:
-    """An existing volume without a name, which holds the data of one replica at one path."""
-
-    name: str
-    node: str
-    """The node's ID."""
-    slot: int
-    target: str
-    is_retained: bool = False
-    """Whether it outlives its task."""
 
 
 def is_image_volume(name: str) -> bool:
@@ -51,26 +42,59 @@ def is_image_volume(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceVolumes:
-    """The paths of one service that would get anonymous volumes. Changes its spec in place."""
+    """A service spec, and the volumes that were generated for it so far.
 
-    def __init__(self, stack: Stack, spec: Json, deployed: JsonObject | None) -> None:
-        """Take one of the specs in `stack`, and the deployed spec of that service, if any."""
-        self.name = str(spec["Name"])
-        self.definition = stack.definitions["service"][self.name]
-        self._stack, self._spec, self._deployed = stack.name, spec, deployed
-        self._is_job = is_job_spec(JsonObject(spec))
-        self.keeps_all = is_written_for_compose(self.definition) and not self._is_job
-        self._named: list[str] = []
-        self.gained: set[str] = set()
-        """The paths to which the file gives storage that the deployed service lacks."""
-        if deployed and not self._is_job:
-            mounts = self._mounts().values()
-            self.gained = {it.target for it in mounts if it.source and not it.is_read_only}
-            self.gained -= {it.target for it in _mounts_of(deployed).values() if it.source}
-        for mount in deployed.items(MOUNTS) if deployed else ():
-            if mount.text("Source") == self._volume(path := normpath(mount.text("Target"))):
-                self._mount(path)
+    All paths are normalized. `declared` always means the `VOLUME` paths of the service's image.
+    """
+
+    stack_name: str
+    spec: Json
+    definition: YamlNode
+    deployed: JsonObject | None
+    """The spec that the service has in the cluster."""
+    keeps_all: bool
+    """Whether the service expects every anonymous volume to outlive its task, as under Compose."""
+    gained: frozenset[str]
+    """The paths to which the file gives writable storage that the deployed service lacks."""
+    generated: frozenset[str] = frozenset()
+    """The paths at which `spec` mounts a generated volume."""
+
+    @classmethod
+    def read(cls, stack: Stack, spec: Json, deployed: JsonObject | None) -> ServiceVolumes:
+        """Return one of the specs of `stack`, with the generated volumes of its `deployed` spec.
+
+        They stay even if the image no longer declares their paths, or cannot be looked up.
+
+        Raises:
+            ComposeError: If the service has such a volume, and becomes global.
+        """
+        definition = stack.definitions["service"][str(spec["Name"])]
+        is_job = is_job_spec(JsonObject(spec))  # each run of a job starts anew
+        service = cls(
+            stack_name=stack.name,
+            spec=spec,
+            definition=definition,
+            deployed=deployed,
+            keeps_all=is_written_for_compose(definition) and not is_job,
+            gained=frozenset() if is_job else _gained_paths(JsonObject(spec), deployed),
+        )
+        deployed_mounts = _mounts_of(deployed) if deployed else {}
+        for path, mount in deployed_mounts.items():
+            if mount.source == service._volume(path):
+                service = service._with_volume(path)
+        return service
+
+    @property
+    def name(self) -> str:
+        """The service's name in the cluster."""
+        return str(self.spec["Name"])
+
+    @property
+    def replicas(self) -> int:
+        """The number of replicas, or 1 if the service has none."""
+        return JsonObject(self.spec).number("Mode.Replicated.Replicas") or 1
 
     def unnamed(self, declared: Iterable[str]) -> list[str]:
         """Return the `declared` paths without a mount, and those of listed anonymous volumes."""
@@ -78,182 +102,168 @@ class ServiceVolumes:
         paths = {*declared, *mounts}
         return sorted(it for it in paths if it not in mounts or _is_anonymous(mounts[it]))
 
-    def is_enclosed(self, path: str) -> bool:
-        """Return whether the files at a path are stored in a named volume above it."""
-        mounts = self._mounts()
-        return path not in mounts and enclosing_volume(path, mounts.values()) is not None
+    def anonymous_paths(self, declared: Iterable[str]) -> list[str]:
+        """Return the paths at which each task would get an anonymous volume."""
+        return [it for it in self.unnamed(declared) if self._enclosing(it) is None]
 
     def keeps(self, path: str) -> bool:
-        """Return whether the data at a path must survive, although the file names no storage."""
-        if self._is_read_only(path):
-            return False
-        return path in self.unnamed([path]) and (self.keeps_all or self.is_enclosed(path))
+        """Return whether the data at a path must survive, although the file names no storage.
+
+        It must under Compose, and below a named volume, where the user expects it to be stored.
+        """
+        is_enclosed = self._enclosing(path) is not None
+        return self._may_generate(path) and (self.keeps_all or is_enclosed)
+
+    def needs_new_storage(self, declared: Iterable[str]) -> bool:
+        """Return whether it `keeps` a path, whose data may so far be in an anonymous volume."""
+        return any(map(self.keeps, self.unnamed(declared)))
 
     def is_left_out(self, volume: str) -> bool:
         """Return whether a volume is a generated one for which no path has storage yet."""
-        paths = self._mounts().keys() - self.unnamed(())
-        return is_image_volume(volume) and _template(volume) not in map(self._volume, paths)
+        with_storage = self._mounts().keys() - self.unnamed(())
+        replaced_or_mounted = {self._volume(it) for it in with_storage}
+        return is_image_volume(volume) and _template(volume) not in replaced_or_mounted
 
-    def remount(self, paths: Iterable[str], bound: Iterable[str]) -> None:
-        """Mount the `bound` volumes of any of the `paths`, as after a removal or restore."""
-        templates = set(map(_template, bound))
+    def with_bound_volumes(self, paths: Iterable[str], volumes: Iterable[str]) -> ServiceVolumes:
+        """Mount those of the existing `volumes` that were generated for any of the `paths`."""
+        templates = set(map(_template, volumes))
+        service = self
         for path in self.unnamed(paths):
             if self._volume(path) in templates:
-                self._mount(path)
+                service = service._with_volume(path)
+        return service
 
-    def apply(self, declared: Iterable[str]) -> Iterator[str]:
-        """Mount new volumes for the image's `declared` paths, or yield a warning for each."""
-        for path in self.unnamed(declared):  # parents come first
-            if self.is_enclosed(path):
-                continue
-            if self.keeps_all:
-                self._mount(path)
-                continue
-            key = re.sub(r"[^a-zA-Z0-9]+", "-", self.name.removeprefix(self._stack) + path).strip(
-                "-"
-            )
+    def with_new_volumes(self, declared: Iterable[str]) -> ServiceVolumes:
+        """Mount a generated volume at each anonymous path, if the service expects that."""
+        if not self.keeps_all:
+            return self
+        service = self
+        for path in self.unnamed(declared):
+            # Parents come first, and a parent's new volume also stores the paths below it.
+            if service._enclosing(path) is None:
+                service = service._with_volume(path)
+        return service
+
+    def data_loss_warnings(self, declared: Iterable[str]) -> Iterator[str]:
+        """Yield a warning, with the lines to add, for each path that stays anonymous."""
+        for path in self.anonymous_paths(declared):
+            key = re.sub(r"[^a-zA-Z0-9]+", "-", self._words(path)).strip("-")
             yield (
                 f"{path} ({self.name}) loses its data with each restart or update. To keep it, add "
                 f"`volumes: [{json.dumps(f'{key}:{path}')}]`, and `{key}:` to the file's `volumes`"
             )
 
     def notes(self) -> Iterator[str]:
-        """Describe the volumes that were added to the spec."""
-        for path in sorted(self._named):
+        """Describe the generated volumes."""
+        for path in sorted(self.generated):
             yield (
                 f"{path} ({self.name}) is the volume {self._volume(path, 1)}, so the service is "
                 f"bound to its node. If it holds no data, use `tmpfs: [{json.dumps(path)}]` instead"
             )
 
-    def refusal(self, volumes: Sequence[AnonymousVolume], existing: Collection[str]) -> str:
-        """Return why the service cannot be deployed, with commands that keep or discard its data.
-
-        Args:
-            volumes: The volumes that would be hidden. Of two for a path and slot, the last wins.
-            existing: The names of the volumes that may have data, which no copy may replace.
-        """
-        slots = sorted({it.slot for it in volumes})
-        is_renumbered = slots[-1] > self._replicas()
-        stop = [f"service scale {self.name}=0"] if self._deployed else []
-        if self._deployed and self._deployed.get("Mode.Replicated") is None:
-            stop = [f"service rm {self.name}"]
-        keep = [f"volume create --node {it.node} {it.name}" for it in volumes if not it.is_retained]
-        keep += stop
-        notes: list[str] = []
-        for it in volumes:
-            slot = slots.index(it.slot) + 1 if is_renumbered else it.slot
-            command, note = _copy(it, self._destination(it.target, slot), existing)
-            keep.append(command)
-            notes += [f"\n  {note}"] if note else []
-        remove = [f"volume rm --force --node {it.node} {it.name}" for it in volumes]
-        return (
-            f"{self.name} has data in an anonymous volume at "
-            f"{', '.join(sorted({it.target for it in volumes}))}, which this deployment would hide."
-            f"\n  To keep it, run:\n{_script(keep + remove)}{''.join(notes)}"
-            f"\n  To discard it, run:\n{_script(stop + remove)}"
-            "\n  Then deploy again, which starts the service even if it has completed."
-        )
-
     def unshared_paths(self, declared: Iterable[str]) -> list[str]:
         """Return the paths whose volumes another service does not get with `volumes_from`."""
-        anonymous = (it for it in self.unnamed(declared) if not self.is_enclosed(it))
-        mounts = self._mounts().values()
-        per_service = (it.target for it in mounts if ".Service." in it.source)
-        return sorted({*self._named, *anonymous, *per_service})
+        per_service = (it.target for it in self._mounts().values() if ".Service." in it.source)
+        return sorted({*self.generated, *self.anonymous_paths(declared), *per_service})
 
-    def _destination(self, path: str, slot: int) -> str:
-        """Return the volume that a replica will have at a path, or "" if no restore can fill it."""
+    def restorable_volume(self, path: str, slot: int) -> str | None:
+        """Return the volume that a replica will have at a path, if `volume restore` can fill it."""
         if path not in self.gained:
             return self._volume(path, slot)
         mount = self._mounts()[path]
         name = mount.source.replace(_SLOT, str(slot))
-        is_replicated = "Replicated" in JsonObject(self._spec).fields("Mode")
-        is_own = is_replicated and (_SLOT in mount.source or self._replicas() == 1)
+        is_replicated = "Replicated" in JsonObject(self.spec).fields("Mode")
+        # If replicas use the same name, the copy of one would replace that of another.
+        is_own = is_replicated and (_SLOT in mount.source or self.replicas == 1)
+        # A restore would create the volume without its driver options.
         is_plain = mount.kind is MountKind.VOLUME and not mount.driver_options
-        return name if is_own and is_plain and not is_template(name) else ""
+        return name if is_own and is_plain and not is_template(name) else None
 
-    def _replicas(self) -> int:
-        return JsonObject(self._spec).number("Mode.Replicated.Replicas") or 1
+    def _words(self, path: str) -> str:
+        return self.name.removeprefix(self.stack_name) + path
 
     def _volume(self, path: str, slot: int | str = _SLOT) -> str:
-        words = self.name.removeprefix(self._stack) + path
-        identity = f"{self._stack} {self.name} {path}".encode()
-        return f"{hashed_name(self._stack, words, identity)}.{slot}"
-
-    def _position(self, mount: Json) -> str:
-        path = normpath(str(mount["Target"]))
-        return path if path in self._named else ""
+        """Return the name of the generated volume for a path. By default, it is a template."""
+        identity = f"{self.stack_name} {self.name} {path}".encode()
+        return f"{hashed_name(self.stack_name, self._words(path), identity)}.{slot}"
 
     def _mounts(self) -> dict[str, Mount]:
-        return _mounts_of(JsonObject(self._spec))
+        return _mounts_of(JsonObject(self.spec))
 
-    def _is_read_only(self, path: str) -> bool:
-        """Return whether a path shows the files of a read-only volume above it."""
+    def _enclosing(self, path: str) -> Mount | None:
+        """Return the named volume above a path without a mount, which then stores its files."""
         mounts = self._mounts()
-        outer = None if path in mounts else enclosing_volume(path, mounts.values())
-        return outer is not None and outer.is_read_only
+        return None if path in mounts else enclosing_volume(path, mounts.values())
 
-    def _mount(self, path: str) -> None:
-        """Mount the volume of a path, unless the file shows something else there."""
-        if path not in self.unnamed([path]) or self._is_read_only(path):
-            return
-        if not {"Global", "GlobalJob"}.isdisjoint(JsonObject(self._spec).fields("Mode")):
+    def _may_generate(self, path: str) -> bool:
+        """Return whether a volume at a path would cover nothing that the file shows there.
+
+        A backup job, for example, must keep seeing the files of a read-only volume above the path.
+        """
+        outer = self._enclosing(path)
+        is_read_only_view = outer is not None and outer.is_read_only
+        return path in self.unnamed([path]) and not is_read_only_view
+
+    def _with_volume(self, path: str) -> ServiceVolumes:
+        """Mount the generated volume of a path, unless the file shows something else there."""
+        if not self._may_generate(path):
+            return self
+        spec = JsonObject(self.spec)
+        has_slots = {"Global", "GlobalJob"}.isdisjoint(spec.fields("Mode"))
+        if not has_slots:
             raise self.definition.error(
                 f"a global service cannot find its data in {self._volume(path, 1)}:"
                 f" mount that volume at {path}, with `external: true`"
             )
-        mounts = container_of(self._spec, "Mounts")
-        mount = next((it for it in mounts if normpath(str(it["Target"])) == path), None)
-        if mount is None:
-            mount = Json(Type="volume", Target=path)
-            mounts.append(mount)
-        options = JsonObject(mount).at("VolumeOptions")
-        labels = {STACK_LABEL: self._stack, SERVICE_LABEL: self.name, TARGET_LABEL: path}
-        mount["VolumeOptions"] = options.fields() | {"Labels": options.fields("Labels") | labels}
-        mount["Source"] = self._volume(path)
-        self._named.append(path)
-        mounts.sort(key=self._position)  # an unchanged file must give an unchanged spec
+        mounts = [it.fields() for it in spec.items(MOUNTS)]
+        listed = next((it for it in mounts if _target(it) == path), None)
+        mounts = [it for it in mounts if it is not listed]
+        mounts.append(self._generated_mount(path, listed or Json(Type="volume", Target=path)))
+        generated = self.generated | {path}
+        # An unchanged file must give an unchanged spec, in whichever order its volumes were found.
+        mounts.sort(key=lambda mount: _target(mount) if _target(mount) in generated else "")
+        container = {**spec.fields(CONTAINER), "Mounts": mounts}
+        task = {**spec.fields("TaskTemplate"), "ContainerSpec": container}
+        return replace(self, spec={**self.spec, "TaskTemplate": task}, generated=generated)
+
+    def _generated_mount(self, path: str, anonymous: Json) -> Json:
+        """Name an anonymous mount. The labels let a later deployment find the volume's path."""
+        options = JsonObject(anonymous).at("VolumeOptions")
+        own = {STACK_LABEL: self.stack_name, SERVICE_LABEL: self.name, TARGET_LABEL: path}
+        labeled = {**options.fields(), "Labels": options.fields("Labels") | own}
+        return {**anonymous, "VolumeOptions": labeled, "Source": self._volume(path)}
+
+
+def _gained_paths(spec: JsonObject, deployed: JsonObject | None) -> frozenset[str]:
+    if deployed is None:
+        return frozenset()
+    written = {it.target for it in _mounts_of(spec).values() if it.source and not it.is_read_only}
+    had_storage = {it.target for it in _mounts_of(deployed).values() if it.source}
+    return frozenset(written - had_storage)
 
 
 def _mounts_of(spec: JsonObject) -> dict[str, Mount]:
     """Return the kind, source, mode and driver options of each mount, by normalized target."""
     mounts: dict[str, Mount] = {}
-    for it in spec.items(MOUNTS):
-        kind = MountKind.VOLUME if it.text("Type") == "volume" else MountKind.BIND
-        path = normpath(it.text("Target"))
-        options = it.fields("VolumeOptions.DriverConfig.Options")
+    for mount in spec.items(MOUNTS):
+        kind = MountKind.VOLUME if mount.text("Type") == "volume" else MountKind.BIND
+        path = normpath(mount.text("Target"))
+        options = mount.fields("VolumeOptions.DriverConfig.Options")
         pairs = tuple((key, str(value)) for key, value in options.items())
         mounts[path] = Mount(
-            kind, path, it.text("Source"), it.flag("ReadOnly"), driver_options=pairs
+            kind, path, mount.text("Source"), mount.flag("ReadOnly"), driver_options=pairs
         )
     return mounts
 
 
-def _copy(volume: AnonymousVolume, destination: str, existing: Collection[str]) -> tuple[str, str]:
-    """Return the command that saves an anonymous volume, and a note unless the replica gets it."""
-    export = f"volume export --from {volume.node} {volume.name}"
-    if not destination:
-        archive = f"{volume.name:.12}.tar"
-        note = f"Then unpack the directory `data` of {archive} into the storage of {volume.target}."
-        return f"{export} >{archive}", note
-    note = ""
-    if destination in existing:
-        aside = f"{destination}-from-{volume.name:.12}"
-        note = (
-            f"The replica then starts with the data that {destination} already has. That of the "
-            f"anonymous volume is kept in the volume {aside}, which you can mount instead."
-        )
-        destination = aside
-    return f"{export} | hivewire volume restore --force --node {volume.node} {destination}", note
+def _target(mount: Json) -> str:
+    return normpath(str(mount["Target"]))
 
 
 def _template(volume: str) -> str:
+    """Return the name of a generated volume, with the placeholder instead of its slot."""
     return f"{volume.rpartition('.')[0]}.{_SLOT}"
 
 
 def _is_anonymous(mount: Mount) -> bool:
     return mount.kind is MountKind.VOLUME and not (mount.source or mount.is_read_only)
-
-
-def _script(commands: Iterable[str]) -> str:
-    return " &&\n".join(f"    hivewire {it}" for it in commands)

@@ -153,6 +153,12 @@ def resolve_mounts(
     return replace(stack, configs=configs, notes=[*stack.notes, *dict.fromkeys(notes)])
 
 
+def local_paths(stack: Stack, project: Project) -> list[str]:
+    """Return the absolute paths of the client that `resolve_mounts` inspects."""
+    stack = replace(stack, services=deepcopy(stack.services))
+    return list(_uses_by_path(stack, project, dict.fromkeys(stack.definitions["service"])))
+
+
 def _uses_by_path(
     stack: Stack, project: Project, declared: Mapping[str, Sequence[str] | None]
 ) -> dict[str, list[_Use]]:

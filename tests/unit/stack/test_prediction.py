@@ -18,7 +18,8 @@ from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
 from cluster.model.volume import VolumeBinding
-from cluster.stack.images.resolver import ImageResolver
+from cluster.stack.images.resolver import look_up
+from cluster.stack.images.selection import FailedLookup
 from cluster.state.changes import DeleteTask, PutNode, PutVolumeBinding
 from tests.fakes.backend import make_node
 from tests.unit.cli.conftest import Shell
@@ -244,10 +245,9 @@ class Registry(Client):
 def test_digest_is_refused_only_if_the_nodes_could_not_pull_it(
     status: int, is_new: bool, is_refused: bool
 ) -> None:
-    images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
-    image = f"{status}@sha256:{'a' * 64}"
-    spec, _ = images.pinned({"TaskTemplate": {"ContainerSpec": {"Image": image}}})
-    assert bool(images.refusal(spec, is_new=is_new)) is is_refused
+    failure = look_up(Registry("unix:///none"), f"{status}@sha256:{'a' * 64}", {})
+    assert isinstance(failure, FailedLookup)
+    assert bool(failure.refusal(has_other_login=not is_new)) is is_refused
 
 
 @pytest.mark.parametrize(

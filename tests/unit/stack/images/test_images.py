@@ -10,7 +10,14 @@ from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import IMAGE_LABEL, Json
-from cluster.stack.images.resolver import ImageResolver
+from cluster.stack.images.resolver import look_up
+from cluster.stack.images.selection import (
+    BuiltImages,
+    ImageFacts,
+    ResolveMode,
+    choose_image,
+    read_request,
+)
 
 DIGEST = f"sha256:{'a' * 64}"
 ARM = {"Architecture": "", "OS": "linux"}
@@ -37,7 +44,25 @@ class Registry(Client):
 def spec(image: str, platforms: object = None) -> Json:
     placement = {"Platforms": platforms} if platforms else {}
     task = {"ContainerSpec": {"Image": image}, "Placement": placement}
-    return {"Labels": {IMAGE_LABEL: image.partition("@")[0]}, "TaskTemplate": task}
+    return {"Name": "app", "Labels": {IMAGE_LABEL: image.partition("@")[0]}, "TaskTemplate": task}
+
+
+def pin(
+    image: str | Json,
+    stored: Json | None = None,
+    mode: ResolveMode = ResolveMode.ALWAYS,
+    *,
+    built: BuiltImages | None = None,
+    is_frozen: bool = False,
+) -> Json:
+    """Return a spec, or that of an image, with the image that a deployment chooses."""
+    desired = JsonObject(spec(image) if isinstance(image, str) else image)
+    services = {"app": JsonObject({"Spec": stored})} if stored else {}
+    request = read_request(desired, services, built or BuiltImages(), mode)
+    queries = [request.query] if request.query else []
+    facts = ImageFacts({it: look_up(Registry("unix:///none"), it, {}) for it in queries}, {})
+    frozen = frozenset(["app"] if is_frozen else [])
+    return choose_image(request, facts, frozen).image.applied_to(desired)
 
 
 @pytest.mark.parametrize(
@@ -49,33 +74,24 @@ def spec(image: str, platforms: object = None) -> Json:
     ],
 )
 def test_image_is_pinned_with_its_platforms(image: str, pinned: str) -> None:
-    found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
-        spec(image)
-    )
+    found = pin(image)
     assert found["TaskTemplate"] == spec(pinned, [AMD64, ARM])["TaskTemplate"]
 
 
 @pytest.mark.parametrize(("image", "resolve"), [("gone", "always"), ("redis", "changed")])
 def test_stored_digest_and_platforms_are_kept_when_not_resolved(image: str, resolve: str) -> None:
     stored = spec(f"{image}@{DIGEST}", [AMD64])
-    found, _ = ImageResolver(Registry("unix:///none"), resolve, has_login=False).pinned(
-        spec(image), JsonObject(stored)
-    )
+    found = pin(image, stored, ResolveMode(resolve))
     assert found == stored
 
 
 def test_completed_one_off_task_follows_the_image_that_its_stack_builds() -> None:
-    images = ImageResolver(Registry("unix:///none"), "always", has_login=False)
-    images.frozen = {"seed"}
-    images.built = {"app:latest": DIGEST}
-    stored = spec(f"app:latest@sha256:{'b' * 64}") | {"Name": "seed"}
-    found, _ = images.pinned(spec("app:latest"), JsonObject(stored))
+    built = BuiltImages(frozenset({"app:latest"}), {"app:latest": DIGEST})
+    found = pin("app:latest", spec(f"app:latest@sha256:{'b' * 64}"), built=built, is_frozen=True)
     assert JsonObject(found).text("TaskTemplate.ContainerSpec.Image") == f"app:latest@{DIGEST}"
 
 
 @pytest.mark.parametrize("image", ["host", "/srv/root", "gone", "No Image"])
 def test_unresolvable_image_has_no_platform_constraint(image: str) -> None:
-    found, _ = ImageResolver(Registry("unix:///none"), "always", has_login=False).pinned(
-        spec(image, [AMD64])
-    )
+    found = pin(spec(image, [AMD64]))
     assert found == spec(image)

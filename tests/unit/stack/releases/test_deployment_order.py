@@ -117,9 +117,7 @@ async def test_later_deployment_follows_an_earlier_one_that_ends_after_its_start
     earlier_start = await asyncio.to_thread(lock.read_start, daemon)
     await shell.run("config", "create", "any-change", "-", stdin="x")
     async with Pause(shell, monkeypatch).during(deploy("3"), code=0):
-        monkeypatch.setattr(
-            "cluster.cli.commands.stack.read_start", Mock(return_value=earlier_start)
-        )
+        monkeypatch.setattr("cluster.stack.deploy.read_start", Mock(return_value=earlier_start))
         await shell.run(*deploy("2").split())
     assert deployed(shell) == "3"
 

@@ -1,0 +1,131 @@
+"""Decides the specs that a deployment asks for, from its inputs and observations (pure).
+
+A Compose file leaves two things open that depend on the cluster: the digest behind each image tag
+(`images.selection`), and the storage behind relative mounts and an image's `VOLUME` paths
+(`storage`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from cluster.client.json_object import JsonObject
+from cluster.compose.dependencies import Condition, Dependency, pre_start_name
+from cluster.compose.fields import Json
+from cluster.compose.stack import Stack
+from cluster.stack.derived_jobs import derived_job
+from cluster.stack.images.selection import (
+    ImageChoice,
+    ImageRequest,
+    choose_image,
+    possible_choices,
+    read_request,
+)
+from cluster.stack.inputs import Inputs
+from cluster.stack.observations import Observations
+from cluster.stack.storage.relative_mounts import resolve_mounts
+from cluster.stack.storage.renamed_sources import check_renamed_sources
+from cluster.stack.storage.shared_volumes import with_shared_volumes
+from cluster.stack.storage.shipping import Shipper
+from cluster.stack.storage.volume_decision import VolumeDecider
+from cluster.stack.storage.volume_facts import NodeQuestions, PathsByService
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The desired state of a stack."""
+
+    stack: Stack
+    """Its objects, with their storage and `pre_start` jobs. The specs still have image tags."""
+    images: Mapping[str, ImageChoice]
+    """The image of each service in `stack`, by name."""
+
+
+def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> Decision:
+    """Return the desired state of a stack.
+
+    Args:
+        inputs: The deployment.
+        observed: The result of `observer.observe` for these inputs.
+        frozen: The completed one-off tasks, which must get no change that their file lacks.
+
+    Raises:
+        ComposeError: If a mount is rejected, or the deployment might hide data.
+    """
+    images = _choose_images(inputs, observed, frozen)
+    declared = _declared_paths(images, observed)
+    stack = _with_relative_mounts(inputs, observed, declared)
+    if inputs.project.uses_name:
+        check_renamed_sources(stack, observed.deployed, observed.nodes)
+    stack = _volume_decider(stack, observed).decide(declared, observed.node_volumes, frozen)
+    stack = replace(stack, services=with_shared_volumes(stack.services))
+    return Decision(_with_pre_start_jobs(stack), images)
+
+
+def image_requests(inputs: Inputs, services: Mapping[str, JsonObject]) -> dict[str, ImageRequest]:
+    """Return the image request of each service and `pre_start` job, given the deployed services."""
+    specs = map(JsonObject, _with_pre_start_jobs(inputs.stack).services)
+    mode = inputs.options.resolve_image
+    return {it.text("Name"): read_request(it, services, inputs.built, mode) for it in specs}
+
+
+def volume_questions(inputs: Inputs, observed: Observations) -> NodeQuestions:
+    """Return the questions for the nodes whose answers `decide` needs, whichever tasks are frozen.
+
+    `observed` needs no `node_volumes` yet.
+
+    Raises:
+        ComposeError: If a relative mount is rejected.
+    """
+    frozen = observed.completions.with_fixed_image()
+    declared = _declared_paths(_choose_images(inputs, observed, frozen), observed)
+    stack = _with_relative_mounts(inputs, observed, declared)
+    possible_paths: dict[str, set[str]] = {}
+    for name, request in image_requests(inputs, observed.services).items():
+        possible_paths[name] = set()
+        for choice in possible_choices(request, observed.images, frozen):
+            possible_paths[name].update(observed.declared_volumes.get(choice.reference) or ())
+    return _volume_decider(stack, observed).questions(possible_paths)
+
+
+def _choose_images(
+    inputs: Inputs, observed: Observations, frozen: frozenset[str]
+) -> dict[str, ImageChoice]:
+    requests = image_requests(inputs, observed.services)
+    return {name: choose_image(it, observed.images, frozen) for name, it in requests.items()}
+
+
+def _declared_paths(images: Mapping[str, ImageChoice], observed: Observations) -> PathsByService:
+    return {name: observed.declared_volumes.get(it.reference) for name, it in images.items()}
+
+
+def _with_relative_mounts(
+    inputs: Inputs, observed: Observations, declared: PathsByService
+) -> Stack:
+    configs = [it.at("Spec") for it in observed.configs]
+    shipper = Shipper(inputs.stack.name, configs, observed.new_salt)
+    inspect = observed.local_sources.__getitem__
+    return resolve_mounts(
+        inputs.stack, inputs.project, observed.deployed, shipper, inspect, declared=declared
+    )
+
+
+def _volume_decider(stack: Stack, observed: Observations) -> VolumeDecider:
+    hostnames = {it.text("ID"): it.text("Description.Hostname") for it in observed.nodes}
+    return VolumeDecider(stack, observed.deployed, observed.started_tasks, hostnames)
+
+
+def _with_pre_start_jobs(stack: Stack) -> Stack:
+    """Return the stack with a job for each `pre_start` step, and the dependencies on it."""
+    services: list[Json] = []
+    dependencies = dict(stack.dependencies)
+    for spec in stack.services:
+        name = str(spec["Name"])
+        for number, changes in enumerate(stack.pre_start.get(name, ()), 1):
+            job = pre_start_name(name, number)
+            services.append(derived_job(JsonObject(spec), job, changes))
+            dependencies[job] = dependencies.get(name, {})
+            dependencies[name] = {job: Dependency(Condition.COMPLETED)}
+        services.append(spec)
+    return replace(stack, services=services, dependencies=dependencies, pre_start={})

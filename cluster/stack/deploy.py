@@ -1,0 +1,135 @@
+"""The sequence of `hivewire stack deploy`.
+
+1. **Load** the Compose files, and translate them into Engine API requests (`loading`).
+2. **Observe** the cluster, the registries and the project's files (`observer`).
+3. **Decide** the image and the storage of each service, without I/O (`decision`).
+4. **Try** the resulting steps on a manager's copy of the cluster state (`plan`).
+5. **Build** and upload images, and repeat steps 2 to 4 with their digests (`images.build`).
+6. **Perform** the steps in stages, and wait for the services (`stages`, `progress`).
+7. **Record** the result as a release (`releases.recording`).
+
+Invariant: no service, network, secret or config is changed unless every step has passed the trial.
+
+Source: decisions 0062 (stages), 0064 (the trial) and 0108 (this sequence).
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+
+from cluster.client.api import Client
+from cluster.client.errors import CliError
+from cluster.compose.project import Project
+from cluster.compose.stack import Stack
+from cluster.stack.decision import decide
+from cluster.stack.images.build import StackBuild, images_to_keep, wait_for_copies
+from cluster.stack.images.selection import BuiltImages
+from cluster.stack.inputs import DeployOptions, Inputs
+from cluster.stack.loading import load_stack
+from cluster.stack.lock import UNKNOWN_START, locked, read_start
+from cluster.stack.observations import Observations
+from cluster.stack.observer import observe
+from cluster.stack.plan import Plan, try_decision
+from cluster.stack.progress import wait_until_up
+from cluster.stack.releases.history import History
+from cluster.stack.releases.recording import check_history, recording
+from cluster.stack.report import StackMessages, compose_errors
+from cluster.terminal.output import echo
+
+
+def deploy_stack(client: Client, options: DeployOptions) -> None:
+    """Make a stack match its Compose files, or only print the changes in a dry run.
+
+    Raises:
+        CliError: If the stack is rejected, a build fails, or a service fails to start.
+        SystemExit: On Ctrl-C.
+    """
+    # This comes first, so that a slow command cannot undo one that was started after it.
+    start = UNKNOWN_START if options.is_dry_run else read_start(client)
+    project, stack = load_stack(options)
+    messages = StackMessages(quiet=options.quiet)
+    lock = nullcontext(client) if options.is_dry_run else locked(client, stack.name, start)
+    with lock as daemon, compose_errors():
+        _check_has_services(stack, options)
+        builds, built = _prepare_builds(daemon, project, stack, options)
+        inputs = Inputs(project, stack, options, built)
+
+        observed = observe(daemon, inputs)
+        plan = _decide_and_try(daemon, inputs, observed, messages)
+        history = History(daemon, stack.name)
+        check_history(history, plan, start)
+        if options.is_dry_run:
+            _print_dry_run(plan, builds)
+            return
+
+        if builds:
+            digests = builds.run(quiet=options.quiet)
+            inputs = replace(inputs, built=replace(built, digests=digests))
+            # A build takes minutes, so the cluster may have changed too.
+            observed = observe(daemon, inputs, earlier=observed)
+            plan = _decide_and_try(daemon, inputs, observed, messages)
+            history = History(daemon, stack.name)
+
+        with recording(history, plan, inputs, start):
+            _perform(plan, history, options)
+        if not options.is_detached:
+            wait_for_copies(daemon, stack.name, quiet=options.quiet)
+
+
+def _check_has_services(stack: Stack, options: DeployOptions) -> None:
+    if not stack.services and not options.is_pruned:
+        raise CliError(
+            "nothing to deploy: the Compose file has no services, or all of them belong to "
+            "inactive profiles. To activate a profile, use --profile"
+        )
+
+
+def _prepare_builds(
+    daemon: Client, project: Project, stack: Stack, options: DeployOptions
+) -> tuple[StackBuild | None, BuiltImages]:
+    """Check the builds that will run, if any, and name the images that no registry provides."""
+    if options.build is False:
+        return None, BuiltImages(frozenset(images_to_keep(daemon, stack)))
+    if not stack.builds:
+        return None, BuiltImages()
+    is_requested = options.build is True
+    builds = StackBuild(daemon, stack, project, options.builder, may_replace_pulled=is_requested)
+    return builds, BuiltImages(frozenset(it.image for it in stack.builds))
+
+
+def _decide_and_try(
+    daemon: Client, inputs: Inputs, observed: Observations, messages: StackMessages
+) -> Plan:
+    """Return the steps of the deployment, after a manager has accepted all of them.
+
+    A completed one-off task is *frozen*: it gets neither a newer image nor a new volume, because
+    either would run it again. Only the trial shows whether the file's own changes run it anyway.
+    It then needs both, so it is thawed, and the stack is decided and tried once more.
+    """
+    frozen = observed.completions.with_fixed_image()
+    while True:
+        decision = decide(inputs, observed, frozen)
+        messages.print_new(decision.stack)
+        plan = try_decision(daemon, decision, observed, inputs.options)
+        if frozen.isdisjoint(plan.restarted):
+            return plan
+        frozen -= plan.restarted
+
+
+def _print_dry_run(plan: Plan, builds: StackBuild | None) -> None:
+    build_lines = builds.lines() if builds else []
+    echo("\n".join([*build_lines, *plan.lines(is_built=builds is None)]))
+    plan.report.print_warnings(is_dry_run=True)
+
+
+def _perform(plan: Plan, history: History, options: DeployOptions) -> None:
+    """Print and perform the steps, and wait for the services unless the command is detached."""
+    if not options.quiet:
+        echo("\n".join(plan.lines()))
+    plan.perform(history.past, quiet=options.quiet)
+    if not options.is_detached:
+        is_unchanged = not plan.has_changes()
+        wait_until_up(
+            plan.daemon, history.stack, history.past, quiet=options.quiet, is_unchanged=is_unchanged
+        )

@@ -1,0 +1,43 @@
+"""The facts from which a deployment is decided (pure). `observer` collects them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from cluster.client.json_object import JsonObject
+from cluster.stack.completions import Completions
+from cluster.stack.images.selection import ImageFacts
+from cluster.stack.storage.relative_mounts import Deployed
+from cluster.stack.storage.shipping import LocalSource
+from cluster.stack.storage.volume_facts import DeclaredVolumes, NodeVolumes, StartedTask
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observations:
+    """The cluster, the registries and the project's files, as far as they concern one stack."""
+
+    services: Mapping[str, JsonObject]
+    """The stack's deployed services, by name."""
+    bindings: Sequence[JsonObject]
+    """All volume bindings of the cluster."""
+    configs: Sequence[JsonObject]
+    """The stack's configs, among which are the files that earlier deployments shipped."""
+    nodes: Sequence[JsonObject]
+    started_tasks: Mapping[str, Sequence[StartedTask]]
+    """The last task that each replica has started, by service name."""
+    completions: Completions
+    images: ImageFacts
+    declared_volumes: DeclaredVolumes
+    local_sources: Mapping[str, LocalSource]
+    """The content of the client's paths that services mount, by absolute path."""
+    new_salt: bytes = field(repr=False)
+    """Random bytes for the names of shipped files, in case the stack has no salt yet."""
+    node_volumes: NodeVolumes = field(default_factory=NodeVolumes)
+
+    @property
+    def deployed(self) -> Deployed:
+        """The part that shows how the stack's mounts were deployed."""
+        specs = {name: it.at("Spec") for name, it in self.services.items()}
+        ids = {name: it.text("ID") for name, it in self.services.items()}
+        return Deployed(specs, ids, self.bindings)

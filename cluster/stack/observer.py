@@ -1,0 +1,77 @@
+"""Collects the `Observations` for a deployment. It changes nothing.
+
+Requests that do not depend on each other are sent together, because each costs a round trip.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+
+from cluster.client.api import Client
+from cluster.client.json_object import JsonObject
+from cluster.model.label_names import STACK_LABEL
+from cluster.stack.completions import Completions
+from cluster.stack.decision import image_requests, volume_questions
+from cluster.stack.images.resolver import look_up_all
+from cluster.stack.inputs import Inputs
+from cluster.stack.observations import Observations
+from cluster.stack.storage.local_sources import read_local_sources
+from cluster.stack.storage.volume_survey import VolumeSurvey, started_tasks
+
+
+def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None) -> Observations:
+    """Read everything that `decision.decide` needs.
+
+    Args:
+        daemon: Client for a manager.
+        inputs: The deployment.
+        earlier: The observations from before the builds, if any. Their lookups are not repeated,
+            so a tag that moves during a build does not change the images that were checked.
+
+    Raises:
+        ComposeError: If a relative mount is rejected.
+    """
+    stack = inputs.stack
+    of_stack = {"label": [f"{STACK_LABEL}={stack.name}"]}
+    listed = daemon.get("/services", {"filters": of_stack}).items()
+    services = {it.text("Spec.Name"): it for it in listed}
+    of_services = {"service": [it.text("ID") for it in listed]} if listed else of_stack
+    bindings, configs, nodes, info, tasks, current_tasks = daemon.get_all(
+        ("/hivewire/volume-bindings", None),
+        ("/configs", {"filters": of_stack}),
+        ("/nodes", None),
+        ("/info", None),
+        ("/tasks", {"filters": of_services}),
+        ("/tasks", {"filters": {**of_stack, "_up-to-date": ["true"]}}),
+    )
+    started = started_tasks(services, tasks.items(), nodes.items())
+    completions = Completions(stack, services, current_tasks.items(), nodes.items())
+
+    requests = image_requests(inputs, services)
+    known = earlier.images.lookups if earlier else {}
+    images = look_up_all(daemon, requests.values(), known, has_login=inputs.options.has_login)
+
+    survey = VolumeSurvey(daemon, info.text("Swarm.NodeID"), nodes.items())
+    own_requests = {name: requests[name] for name in _service_names(inputs)}
+    declared = survey.declared_volumes(
+        own_requests, images, started, frozen=completions.with_fixed_image()
+    )
+    observed = Observations(
+        services=services,
+        bindings=bindings.items(),
+        configs=configs.items(),
+        nodes=nodes.items(),
+        started_tasks=started,
+        completions=completions,
+        images=images,
+        declared_volumes=declared,
+        local_sources=read_local_sources(daemon, stack, inputs.project),
+        new_salt=secrets.token_bytes(),
+    )
+    # The facts above show which nodes may have data. Asking all nodes would be slow.
+    return replace(observed, node_volumes=survey.node_volumes(volume_questions(inputs, observed)))
+
+
+def _service_names(inputs: Inputs) -> list[str]:
+    return [JsonObject(spec).text("Name") for spec in inputs.stack.services]

@@ -1,0 +1,57 @@
+"""Rejects a mount that moves because release 0.4 gave `COMPOSE_PROJECT_NAME` another value (pure).
+
+The managers protect bound sources, and print better remedies. They cannot protect the others, such
+as NFS volumes and most host paths.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from cluster.client.json_object import JsonObject
+from cluster.compose.fields import MOUNTS
+from cluster.compose.stack import Stack
+from cluster.stack.storage.relative_mounts import Deployed
+
+_LEVEL = "Description.Engine.ProtocolLevel"
+_BINDINGS_ENFORCED_LEVEL = 3
+
+
+def check_renamed_sources(stack: Stack, deployed: Deployed, nodes: Sequence[JsonObject]) -> None:
+    """Check a stack whose files use `COMPOSE_PROJECT_NAME`.
+
+    Raises:
+        ComposeError: If a writable mount would get a new, empty source for that reason.
+    """
+    # COMPAT(0.5): its managers, which have level 2, let a bound source change.
+    is_enforced = all(it.number(_LEVEL) >= _BINDINGS_ENFORCED_LEVEL for it in nodes)
+    enforced = deployed.bindings if is_enforced else ()
+    for spec in map(JsonObject, stack.services):
+        if stored := deployed.services.get(spec.text("Name")):
+            _check_service(stack, spec, stored, enforced)
+
+
+def _check_service(
+    stack: Stack, spec: JsonObject, stored: JsonObject, bindings: Sequence[JsonObject]
+) -> None:
+    name = spec.text("Name")
+    bound = {it.text("Name") for it in bindings if it.text("Owner").rpartition(".")[0] == name}
+    sources = {it.text("Target"): it.text("Source") for it in spec.items(MOUNTS)}
+    for mount in stored.items(MOUNTS):
+        old = mount.text("Source")
+        new = sources.get(mount.text("Target"), "")
+        is_unprotected_change = old not in ("", new, *bound) and not mount.flag("ReadOnly")
+        if is_unprotected_change and _differs_by_name(old, new, stack.name):
+            raise stack.definitions["service"][name].error(
+                f"{new} would hide the data in {old}, because COMPOSE_PROJECT_NAME is now the "
+                "stack's name. To keep the data, write the old source without that variable. "
+                f"To start without that data, run `hivewire service rm {name}` first"
+            )
+
+
+def _differs_by_name(old: str, new: str, stack: str) -> bool:
+    """Return whether the source `new` may have the stack's name where `old` has another value."""
+    # The previous value may contain the stack's name, as in `shop-prod`.
+    with_any_name = ".*".join(map(re.escape, new.split(stack)))
+    return new.count(stack) > old.count(stack) or re.fullmatch(with_any_name, old) is not None
