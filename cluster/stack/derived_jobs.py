@@ -30,7 +30,8 @@ def derived_job(
         changes: Fields that replace those of the `ContainerSpec`. `Env` is merged by name.
         is_read_only: Mount named volumes and host paths read-only.
     """
-    owner, container = parent_of(parent) or parent.text("Name"), parent.at(_CONTAINER)
+    owner = parent_of(parent) or parent.text("Name")
+    container = parent.at(_CONTAINER)
     labels = {
         key: value
         for key, value in parent.fields("Labels").items()
@@ -44,9 +45,9 @@ def derived_job(
         "Labels": {key: it for key, it in container.fields("Labels").items() if key == STACK_LABEL},
         "Healthcheck": {"Test": ["NONE"]},
         "Mounts": [
-            {**it.fields(), "Source": _OWN_NAME.sub(owner, it.text("Source"))}
-            | ({"ReadOnly": True} if is_read_only and it.text("Source") else {})
-            for it in container.items("Mounts")
+            {**mount.fields(), "Source": _OWN_NAME.sub(owner, mount.text("Source"))}
+            | ({"ReadOnly": True} if is_read_only and mount.text("Source") else {})
+            for mount in container.items("Mounts")
         ],
     }
     networks = parent.items("TaskTemplate.Networks") or parent.items("Networks")

@@ -60,7 +60,8 @@ def _subnets(network: JsonObject, *, is_ipv6: bool) -> dict[str, Json]:
     """Return the `IPAM.Config` entries of one address family, by subnet."""
     return {
         _canonical(entry.text("Subnet")): {
-            key: _canonical(it) if isinstance(it, str) else it for key, it in entry.fields().items()
+            key: _canonical(value) if isinstance(value, str) else value
+            for key, value in entry.fields().items()
         }
         for entry in network.items("IPAM.Config")
         if entry.fields() and (":" in entry.text("Subnet")) is is_ipv6

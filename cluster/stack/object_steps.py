@@ -68,7 +68,8 @@ class ObjectPlanner:
 
     def _check_external(self, external: ExternalObject) -> Iterator[Step]:
         """Report a missing object, and yield a placeholder with which its services are tried."""
-        kind, name = external.kind, external.name
+        kind = external.kind
+        name = external.name
         if kind == "network" and name in NODE_NETWORKS:
             return
         if kind == "volume" and volume_exists(self._daemon, name):

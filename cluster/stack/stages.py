@@ -65,7 +65,8 @@ def gates(stack: Stack, steps: Sequence[Step]) -> Dependencies:
     is_pruned = any(step.removed for step in steps)
     found: dict[str, Mapping[str, Dependency]] = {}
     for step in (it for it in steps if it.change.kind == "service"):
-        name, is_new = step.change.name, step.change.action is StackAction.CREATE
+        name = step.change.name
+        is_new = step.change.action is StackAction.CREATE
         is_unrelated = is_new and not is_pruned and _image(specs[name]) not in images
         is_early = name in early or is_unrelated or needed & _claims(JsonObject(step.removed))
         found[name] = {**stack.dependencies.get(name, {}), **({} if is_early else jobs)}

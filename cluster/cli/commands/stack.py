@@ -168,17 +168,20 @@ def history(*, name: str, style: str) -> None:
     found = History(client(), name)
     if not found.releases:
         raise CliError(f"stack {name} has no releases: `hivewire stack deploy` records them")
-    rows = [
-        {
-            "Release": f"{it.number} (current)" if it is found.current else str(it.number),
-            **time_fields("Created", it.config.text("CreatedAt")),
-            "User": it.user,
-            "Commit": it.commit,
-            "Result": f"{it.result}, rolled back" if it.is_rolled_back else it.result,
-            "Images": ", ".join(map(image_name, it.images)),
-        }
-        for it in found.releases
-    ]
+    rows: list[dict[str, str]] = []
+    for release in found.releases:
+        current = " (current)" if release is found.current else ""
+        rolled_back = ", rolled back" if release.is_rolled_back else ""
+        rows.append(
+            {
+                "Release": f"{release.number}{current}",
+                **time_fields("Created", release.config.text("CreatedAt")),
+                "User": release.user,
+                "Commit": release.commit,
+                "Result": f"{release.result}{rolled_back}",
+                "Images": ", ".join(map(image_name, release.images)),
+            }
+        )
     show(Table({column: column.upper() for column in _RELEASE_COLUMNS}, rows), style)
 
 

@@ -206,7 +206,9 @@ def choose_platform(build: Build, available: Collection[str], own: str) -> str:
     if not build.platforms:
         return own
     usable = [
-        it for it in build.platforms if any(f"{it}/".startswith(f"{on}/") for on in available)
+        platform
+        for platform in build.platforms
+        if any(f"{platform}/".startswith(f"{on}/") for on in available)
     ]
     if len(usable) != 1 or not f"{usable[0]}/".startswith(f"{own}/"):
         raise build.definition.at("platforms").error(

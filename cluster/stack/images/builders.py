@@ -83,10 +83,10 @@ class Builder:
         """
         is_docker = self.program == "docker"
         secrets = [
-            f"id={it.id},src={it.file}"
-            if it.file
-            else f"id={it.id},env={_SECRET_VARIABLE.format(n)}"
-            for n, it in enumerate(build.secrets)
+            f"id={secret.id},src={secret.file}"
+            if secret.file
+            else f"id={secret.id},env={_SECRET_VARIABLE.format(n)}"
+            for n, secret in enumerate(build.secrets)
         ]
         dockerfile = directory / "Dockerfile" if build.dockerfile_inline else build.dockerfile
         options: dict[str, tuple[object, ...]] = {
@@ -146,9 +146,9 @@ class Builder:
         if build.dockerfile_inline:
             (directory / "Dockerfile").write_text(build.dockerfile_inline)
         secrets = {
-            _SECRET_VARIABLE.format(n): variables[it.variable]
-            for n, it in enumerate(build.secrets)
-            if it.variable
+            _SECRET_VARIABLE.format(n): variables[secret.variable]
+            for n, secret in enumerate(build.secrets)
+            if secret.variable
         }
         self._run(build, self.arguments(build, platform, directory), secrets, quiet=quiet)
         # Export by ID, because another build may move the tag.

@@ -78,10 +78,10 @@ class History:
         done = {it.text("ServiceID") for it in tasks if it.text("Status.State") == "complete"}
         finished = frozenset(
             name
-            for name, it in self.services.items()
-            if it.text("ID") in done
-            and purpose_of_spec(it.at("Spec")) is not Purpose.SERVER
-            and not is_job(it)
+            for name, service in self.services.items()
+            if service.text("ID") in done
+            and purpose_of_spec(service.at("Spec")) is not Purpose.SERVER
+            and not is_job(service)
         )
         self.state = StackState(
             {name: it.at("Spec") for name, it in self.services.items()}, finished
@@ -98,8 +98,9 @@ class History:
         """Return whether the last deployment was detached, and an update of it has stopped."""
         since = max((it.config.text("CreatedAt") for it in self.releases[:-1]), default="")
         return any(it.result is Result.DETACHED for it in self.releases[-1:]) and any(
-            it.text("UpdateStatus.State") in STOPPED_UPDATES and it.text("UpdatedAt") > since
-            for it in self.services.values()
+            service.text("UpdateStatus.State") in STOPPED_UPDATES
+            and service.text("UpdatedAt") > since
+            for service in self.services.values()
         )
 
     def check_order(self, start: int) -> None:
@@ -145,7 +146,8 @@ class History:
 
         A command that records no release of its own also passes its `start`.
         """
-        config, old = release.config, release.config.fields("Spec.Labels")
+        config = release.config
+        old = release.config.fields("Spec.Labels")
         labels = old | _outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
         labels |= start_labels(start)
         if labels != old:

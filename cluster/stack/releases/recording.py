@@ -137,10 +137,10 @@ def _roll_back(before: History, updated: set[str], failed: frozenset[str], *, qu
     retired = {it.text("ID") for it in secrets if "@" in it.text("Spec.Name")}
     for name in sorted(failed & history.state.specs.keys()):
         lines += (
-            f"warning: {name} is back on the old value of secret {it.text('SecretName')}, until "
-            "the next deployment or `hivewire secret update`"
-            for it in history.state.specs[name].items(f"{CONTAINER}.Secrets")
-            if it.text("SecretID") in retired
+            f"warning: {name} is back on the old value of secret {secret.text('SecretName')}, "
+            "until the next deployment or `hivewire secret update`"
+            for secret in history.state.specs[name].items(f"{CONTAINER}.Secrets")
+            if secret.text("SecretID") in retired
         )
     return "\n".join(lines)
 

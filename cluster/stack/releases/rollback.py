@@ -60,7 +60,8 @@ def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Rever
     secret_ids = {it.text("Spec.Name"): it.text("ID") for it in daemon.get("/secrets").items()}
     reverts: list[Revert] = []
     for name, restored in sorted(history.state.restored(old, secret_ids).items()):
-        spec, live = JsonObject(restored), history.state.specs[name]
+        spec = JsonObject(restored)
+        live = history.state.specs[name]
         headers = login_header(image_of(spec)) if has_login else {}
         headers[PEERS_HEADER] = " ".join(old)
         revert = Revert(name, history.services[name], spec, headers)

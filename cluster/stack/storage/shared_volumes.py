@@ -28,8 +28,10 @@ def with_shared_volumes(specs: Sequence[Json]) -> list[Json]:
     """Return the service specs of a stack, with the labels and constraints that sharing implies."""
     originals = [JsonObject(it) for it in specs]
     services = [
-        _labeled(it, SHARED_VOLUMES_LABEL, "true") if _shares_by_default(it, originals) else it
-        for it in originals
+        _labeled(original, SHARED_VOLUMES_LABEL, "true")
+        if _shares_by_default(original, originals)
+        else original
+        for original in originals
     ]
     # A service with a copy per node does not determine the node of its volume's other users.
     copied = {name for it in services if not _is_on_one_node(it) for name in _written(it)}
@@ -71,7 +73,9 @@ def _bound_paths(service: JsonObject) -> set[str]:
     is_bound = service.fields("Labels").get(NODE_BOUND_LABEL) == "true"
     mounts = service.items(MOUNTS) if is_bound else ()
     return {
-        it.text("Source") for it in mounts if it.text("Type") == "bind" and not it.flag("ReadOnly")
+        mount.text("Source")
+        for mount in mounts
+        if mount.text("Type") == "bind" and not mount.flag("ReadOnly")
     }
 
 
@@ -88,9 +92,9 @@ def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> b
         return any(_written(it) & _volumes(service) for it in others)
     # Two roles of one database have the same image too, but are usually placed apart.
     return not service.fields(_PLACEMENT) and any(
-        it.text(_IMAGE) == service.text(_IMAGE) and _written(service) <= _written(it)
-        for it in others
-        if it.get("Mode.ReplicatedJob") is None  # it may only initialize a database
+        other.text(_IMAGE) == service.text(_IMAGE) and _written(service) <= _written(other)
+        for other in others
+        if other.get("Mode.ReplicatedJob") is None  # it may only initialize a database
     )
 
 
@@ -117,11 +121,11 @@ def _volumes(service: JsonObject, *, only_written: bool = False) -> set[str]:
     if service.fields("Labels").get(NODE_BOUND_LABEL) == "false":
         return set()
     return {
-        it.text("Source")
-        for it in service.items(MOUNTS)
-        if it.text("Type") == "volume" and not (only_written and it.flag("ReadOnly"))
-        if it.text("Source") and "{{" not in it.text("Source")
-        if is_node_directory(it.fields("VolumeOptions.DriverConfig.Options"))
+        mount.text("Source")
+        for mount in service.items(MOUNTS)
+        if mount.text("Type") == "volume" and not (only_written and mount.flag("ReadOnly"))
+        if mount.text("Source") and "{{" not in mount.text("Source")
+        if is_node_directory(mount.fields("VolumeOptions.DriverConfig.Options"))
     }
 
 
