@@ -51,6 +51,8 @@ A fault then lasts through the restart delay of the replica that it breaks.
 SERVER_DOWN_S = 120.0
 """Time for which a failed mount stays a fault. It spans the next attempt, which takes a minute."""
 _BOARD_SOURCE = "disks of tasks"
+_VOLUME_MOUNT_POINT = "docker/volumes/*/_data"
+"""Where this node and a Docker Engine mount a volume's file system, but only while it is in use."""
 _KERNEL_INTERFACES = frozenset({"proc", "sysfs", "devtmpfs", "cgroup", "cgroup2"})
 _VOLATILE = _KERNEL_INTERFACES | {"tmpfs", "ramfs"}
 """File system types that are empty after each reboot."""
@@ -174,8 +176,7 @@ class TaskDisks:
         disks = {it.point for it in read_mounts() if _may_hold_data(it)}
         disks |= {it.mount_point for it in (await self._load()).values()}
         below = (it for it in disks if it != source.path and is_in(it, source.path))
-        # The file system of another volume is unmounted with its last task.
-        lasting = (it for it in below if not PurePosixPath(it).match("volumes/*/_data"))
+        lasting = (it for it in below if not PurePosixPath(it).match(_VOLUME_MOUNT_POINT))
         return [Source(it, is_bound=True) for it in sorted(lasting)]
 
     async def check_path(self, path: str) -> None:
