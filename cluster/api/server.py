@@ -394,7 +394,8 @@ async def _error_middleware(request: web.Request, handler: Handler) -> web.Strea
     except ConnectionResetError:
         raise  # the client disconnected, so no response can be sent
     except Exception as error:
-        logger.exception("API request failed: method=%s path=%s", request.method, request.path)
+        if not isinstance(error, StorageTimeoutError):  # a problem reports that one
+            logger.exception("API request failed: method=%s path=%s", request.method, request.path)
         return error_response(500, _describe_unexpected(error))
 
 

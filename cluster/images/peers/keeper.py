@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Generator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -71,13 +72,19 @@ class CopyKeeper:
                 for image, task in list(fetching.items()):
                     if task.done() or image not in assigned:
                         fetching.pop(image).cancel()
-                with self._barrier("protection"):
+                with self._skipping("protection"):
                     await self._store.disk.call(self._protect, assigned)
-                with self._barrier("check"):
+                with self._skipping("check"):
                     for image in await self._store.disk.call(
                         self._missing, assigned - fetching.keys()
                     ):
                         fetching[image] = group.create_task(self._fetch(image))
+
+    @contextmanager
+    def _skipping(self, step: str) -> Generator[None]:
+        """Skip a step that fails. A disk that hangs is no internal error: the store reports it."""
+        with self._barrier(step), suppress(StorageTimeoutError):
+            yield
 
     def _protect(self, images: frozenset[str]) -> None:
         if images != self._protected:
@@ -121,10 +128,10 @@ class CopyKeeper:
         await asyncio.sleep(FIRST_VERIFY_S)
         while True:
             await self._store.disk.wait()
-            with self._barrier("verification"):
+            with self._skipping("verification"):
                 images = set(map(digest_of, self._assigned or ()))
                 for blob in await self._store.disk.call(blobs_of_images, self._store, images):
                     await self._store.disk.wait()
-                    with self._barrier(blob):
+                    with self._skipping(blob):
                         await self._store.disk.call(self._store.remove_if_corrupt, blob)
             await asyncio.sleep(VERIFY_S)
