@@ -15,24 +15,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
+from cluster.aio.monitored_disk import MonitoredDisk
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.images.threads import in_thread
-from cluster.model.faults import IMAGE_STORE, FaultBoard, FaultKind, storage_fault
-
-CHECK_INTERVAL_S = 10.0
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 
-class StoreDisk:
+class StoreDisk(MonitoredDisk):
     """The file system of an image store."""
 
     def __init__(self, directory: Path, storage: StorageGuard | None) -> None:
         """Probe `directory` with `storage`. Without one, the file system is trusted."""
-        self._directory = directory
-        self._storage = storage
-        self._is_separate = asyncio.Event()
+        super().__init__(directory, storage)
         self._operations: set[asyncio.Task[object]] = set()
         """They belong to no task group, because a group would wait for them."""
 
@@ -71,46 +67,3 @@ class StoreDisk:
         self._operations.discard(operation)
         if not operation.cancelled():
             operation.exception()  # its caller may have left, with the hang as its error
-
-    async def check(self) -> bool:
-        """Probe the file system unless the daemon depends on it anyway, and return whether it did.
-
-        Raises:
-            StorageTimeoutError: If it hangs. This is raised at once if that is already known.
-        """
-        if self._storage is None:
-            return False
-        try:
-            is_separate = await self._storage.check(self._directory)
-        except StorageTimeoutError:
-            self._is_separate.set()
-            raise
-        if is_separate:
-            self._is_separate.set()
-        return is_separate
-
-    async def responds(self) -> bool:
-        """Like `check`, but return whether the file system responds."""
-        try:
-            await self.check()
-        except StorageTimeoutError:
-            return False
-        return True
-
-    async def wait(self) -> None:
-        """Return once the file system responds."""
-        while not await self.responds():  # noqa: ASYNC110  (only a probe shows the recovery)
-            await asyncio.sleep(CHECK_INTERVAL_S)
-
-    async def monitor(self, board: FaultBoard) -> None:
-        """Report a hang until canceled. This is idle until a check has found a separate disk."""
-        while True:
-            try:
-                await self.check()
-            except StorageTimeoutError as error:
-                fault = storage_fault(FaultKind.STORAGE_HUNG, error.mount_point, IMAGE_STORE)
-                board.set("image store", [fault])
-            else:
-                board.set("image store", [])
-            await self._is_separate.wait()
-            await asyncio.sleep(CHECK_INTERVAL_S)

@@ -129,12 +129,14 @@ def storage_fault(kind: FaultKind, mount_point: str, service_id: str = "") -> Fa
 
 IMAGE_STORE = "images"
 """Stands in for the service ID in a `storage_fault` of the node's image store."""
+TASK_DIRECTORIES = "tasks"
+"""Stands in for the service ID in a `storage_fault` of the disk with all tasks' logs and layers."""
 
 
-def is_image_store_hung(faults: Iterable[Fault]) -> bool:
-    """Return whether a node with these faults can start no container."""
+def has_hung_disk(faults: Iterable[Fault], user: str) -> bool:
+    """Return whether a node reports a hang of the disk of `IMAGE_STORE` or `TASK_DIRECTORIES`."""
     hung = (it.subject for it in faults if it.kind is FaultKind.STORAGE_HUNG)
-    return any(split_storage_subject(it)[0] == IMAGE_STORE for it in hung)
+    return any(split_storage_subject(it)[0] == user for it in hung)
 
 
 def split_storage_subject(subject: str) -> tuple[str, str]:

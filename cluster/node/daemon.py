@@ -19,6 +19,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from cluster.aio.monitored_disk import MonitoredDisk
 from cluster.aio.task_group import TaskGroup, causes
 from cluster.aio.timed_loop import TimedLoop
 from cluster.api import tcp_port
@@ -26,7 +27,7 @@ from cluster.api.server import serve
 from cluster.images.gc import GarbageCollector
 from cluster.images.spares import SpareStore
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
-from cluster.model.faults import Fault, FaultKind
+from cluster.model.faults import IMAGE_STORE, TASK_DIRECTORIES, Fault, FaultKind
 from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
 from cluster.node.node import Node
 from cluster.node.process import http_log, memory_tuning, open_files, pasta, rootless, systemd
@@ -34,6 +35,7 @@ from cluster.node.process.http_parser import patch_payload_parser
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import NodeConfig
 from cluster.node.storage.configured_paths import ConfiguredPaths, monitored_paths
+from cluster.node.storage.data_root_monitor import monitoring_data_root
 from cluster.runtime import seccomp
 from cluster.runtime.features import missing_programs
 from cluster.runtime.supervised import repair_lock_files
@@ -95,7 +97,12 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     http_log.install_filters()
     patch_payload_parser()
     memory_tuning.after_start()
-    await serve_node(config, node, stop)
+    tasks_disk = MonitoredDisk(config.data_root / TASKS_DIRECTORY, node.storage)
+    with monitoring_data_root(config.data_root, node.board):
+        async with TaskGroup() as group:
+            monitor = group.create_task(tasks_disk.monitor(node.board, TASK_DIRECTORIES))
+            await serve_node(config, node, stop)
+            monitor.cancel()
 
 
 async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> None:
@@ -114,7 +121,7 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
     async with serving, TaskGroup() as group:
         running = [node.run(), GarbageCollector(node.images).run(node.now)]
         running.append(GarbageCollector(SpareStore(node.images)).run(node.now))
-        running.append(node.images.disk.monitor(node.board))
+        running.append(node.images.disk.monitor(node.board, IMAGE_STORE))
         running.append(node.volumes.report_damage(node.board))
         running.append(node.volumes.disks.monitor(node.board))
         paths = ConfiguredPaths(config.data_root, node.storage)

@@ -23,6 +23,8 @@ Invariants:
 - If a started task is no longer running and has no `exit` file, its shim was killed or the host
   went down.
 - Secrets are never written to the directory.
+- If the directories have a disk of their own, it is probed before they are changed. The event loop
+  and the shared threads thus do not wait for a disk that is already hung.
 """
 
 from __future__ import annotations
@@ -41,12 +43,14 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
+from cluster.aio.monitored_disk import MonitoredDisk
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.images.image import Image
 from cluster.linux import syscalls
 from cluster.linux.atomic_file import sync_directory
 from cluster.linux.damage import open_files, read_derived
 from cluster.linux.file_tree import remove_tree
+from cluster.linux.mount_table import mount_of, read_mounts
 from cluster.model.container import (
     HOST_IMAGE,
     Mount,
@@ -196,6 +200,10 @@ class SupervisedRuntime:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
         self._storage = StorageGuard(directory) if storage is None else storage
+        is_in_data_root = self._storage.is_of_data_root(
+            mount_of(str(self._directory), read_mounts())
+        )
+        self._disk = MonitoredDisk(self._directory, None if is_in_data_root else self._storage)
         self._processes = HostTaskDriver(
             self._storage,
             hidden=sorted({str(path) for path in (self._directory, *hidden)}),
@@ -271,7 +279,8 @@ class SupervisedRuntime:
                 await asyncio.to_thread(restart.mark_durable, directory)
         except (ClusterError, OSError, TaskRuntimeError) as error:
             await self._release_mounts(run_spec.task_id)
-            remove_tree(directory, ignore_errors=True)
+            if await self._disk.responds():  # otherwise, `remove` deletes it
+                remove_tree(directory, ignore_errors=True)
             if run_spec.bound_targets:
                 _raise_if_storage_may_return(error)
             if isinstance(error, TaskRuntimeError):
@@ -298,10 +307,10 @@ class SupervisedRuntime:
             try:
                 await self._launch(run_spec, directory, sandbox)
             except asyncio.CancelledError:
-                self._abandon(directory)  # `remove` deletes its cgroups later
+                await self._abandon(directory)  # `remove` deletes its cgroups later
                 raise
             except TaskRuntimeError:
-                self._abandon(directory)
+                await self._abandon(directory)
                 await self._remove_cgroups(run_spec.task_id)
                 raise
             finally:
@@ -322,6 +331,7 @@ class SupervisedRuntime:
                 self._mounts.end(run_spec.task_id)
         if is_container_image(run_spec.image) and self.image(run_spec.task_id) is None:
             try:
+                await self._disk.check()
                 await self._containers.hold_again(run_spec, directory)
             except OSError as error:
                 raise TaskRuntimeError(f"failed to record the task's image: {error}") from error
@@ -366,7 +376,8 @@ class SupervisedRuntime:
         if self._mounts is not None:
             self._mounts.end(task_id)
         if not restart.is_durable(directory):
-            with contextlib.suppress(OSError):  # it may be renamed already, or the disk read-only
+            with contextlib.suppress(OSError):  # it may be renamed already, or the disk unwritable
+                await self._disk.check()
                 (directory / IMAGE).rename(directory / ENDED_IMAGE)
         return self._exit(task_id)
 
@@ -438,14 +449,16 @@ class SupervisedRuntime:
     async def update_dns(self, run_spec: RunSpec) -> None:
         """See `Runtime.update_dns`."""
         directory = self._task_directory(run_spec.task_id)
+        await self._disk.wait()
         await self._in_thread(partial(prepare.update_resolv_conf, directory, run_spec))
 
-    def announce_client(self, task_id: str) -> None:
+    async def announce_client(self, task_id: str) -> None:
         """Declare that a client will attach to a task that has not started yet.
 
         The task's output is then held back until the client attaches, so that the client misses
         none of it.
         """
+        await self._disk.wait()
         (self._task_directory(task_id) / console.AWAITED).touch()
 
     async def attach(
@@ -499,6 +512,7 @@ class SupervisedRuntime:
         disk must not keep the caller from replacing the task with a new one.
         """
         try:
+            await self._disk.check()
             await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
         except OSError:
             logger.exception("failed to mark task as not restartable: task=%s", task_id)
@@ -507,6 +521,7 @@ class SupervisedRuntime:
         """Permit `reset` again. See `Runtime.reopen`."""
         directory = self._task_directory(task_id)
         try:
+            await self._disk.check()
             await asyncio.to_thread(restart.permit, directory)
             await asyncio.to_thread(sync_directory, directory)
         except OSError as error:
@@ -518,6 +533,7 @@ class SupervisedRuntime:
         await self.stop(task_id, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
         await self._remove_cgroups(task_id)
         await self._release_mounts(task_id)
+        await self._disk.wait()
         await asyncio.to_thread(remove_tree, self._task_directory(task_id))
         self._evictions.pop(task_id, None)
         self._standbys.discard(task_id)
@@ -585,12 +601,14 @@ class SupervisedRuntime:
         await self._in_thread(partial(self._cgroups.remove, task_id))
 
     async def _check_disks(self, run_spec: RunSpec) -> None:
+        await self._disk.check()
         if self._mounts is not None:
             await self._mounts.check(_mount_request(run_spec))
 
     async def _begin_mounts(self, run_spec: RunSpec, directory: Path) -> None:
         """Attach a standby's volumes, and check the disks again: `prepare` may be long ago."""
         try:
+            await self._disk.check()
             if (image := image_of(directory)) and image.layers:
                 await self._storage.check(image.layers[0])
             if run_spec.task_id in self._standbys:
@@ -606,6 +624,7 @@ class SupervisedRuntime:
             ) from error
 
     async def _prepare_mounts(self, run_spec: RunSpec, directory: Path) -> None:
+        await self._check_disks(run_spec)  # the pull may have taken long
         for name, text in prepare.etc_files(run_spec).items():
             path = directory / name
             path.write_text(text)
@@ -613,7 +632,6 @@ class SupervisedRuntime:
             path.chmod(0o644)
         if self._mounts is None:
             return
-        await self._check_disks(run_spec)
         task_id, files = run_spec.task_id, self._driver_for(run_spec).files(run_spec, directory)
         if run_spec.is_standby:  # a missing bind source or device should still reject it
             others = [it for it in run_spec.mounts if it.kind is not MountKind.VOLUME]
@@ -624,8 +642,10 @@ class SupervisedRuntime:
             return
         async with self._watching_image(directory):  # its files are copied into empty volumes
             mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
+        complete = await self._with_devices(run_spec, mounts)
+        await self._disk.check()
         # They are saved even if there are none, so that a missing file is a loss.
-        prepare.save_mounts(directory, await self._with_devices(run_spec, mounts))
+        prepare.save_mounts(directory, complete)
         self._standbys.discard(task_id)
 
     def _watching_image(self, directory: Path) -> contextlib.AbstractAsyncContextManager[None]:
@@ -670,9 +690,10 @@ class SupervisedRuntime:
             if run_spec.image == HOST_IMAGE:
                 launch.unresponsive = await self._processes.unresponsive_mounts()
             if run_spec.awaits_client:
-                self.announce_client(run_spec.task_id)
+                await self.announce_client(run_spec.task_id)
             async with self._watching_image(directory):
                 await self._launcher.launch(launch)
+            await self._disk.wait()
             (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the task: {error}") from error
@@ -710,9 +731,10 @@ class SupervisedRuntime:
         last_signal = self._task_directory(task_id) / shim.LAST_SIGNAL
         return Exit(code, signal=None if code else read_derived(last_signal, int))
 
-    def _abandon(self, directory: Path) -> None:
+    async def _abandon(self, directory: Path) -> None:
         """Clean up after a failed start, except for the task's cgroups."""
         self._kill(directory)
+        await self._disk.wait()
         (directory / shim.ALIVE).unlink(missing_ok=True)
         if self._mounts is not None:
             self._mounts.end(directory.name)

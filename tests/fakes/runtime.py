@@ -140,7 +140,7 @@ class MemoryRuntime:
     async def update_dns(self, run_spec: RunSpec) -> None:
         """Do nothing, because simulated tasks have no files."""
 
-    def announce_client(self, task_id: str) -> None:
+    async def announce_client(self, task_id: str) -> None:
         """Do nothing, because `attach` is not supported."""
 
     async def attach(

@@ -20,7 +20,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Generator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from cluster.linux import syscalls
@@ -125,13 +125,13 @@ class SecondDisk:
             AssertionError: If the block takes longer than `limit_s`. The disk resumes at that time,
                 which releases a test that waits for it.
         """
+        hang: AbstractContextManager[None]
         if self._is_remote:
-            shell = _shell(self._enter(), _STOP_SERVER, limit_s, self._server_pid)
+            hang = _hang(self._enter(), _STOP_SERVER, limit_s, self._server_pid)
         else:
-            shell = _shell((), _FREEZE, limit_s, self.path)  # a power cut must not kill this one
-        with shell as (process, _):
+            hang = frozen(self.path, limit_s=limit_s)
+        with hang:
             yield
-        assert process.returncode != _TIMED_OUT, f"the test was blocked for {limit_s:g} s"
 
     @contextmanager
     def full(self, *, of_inodes: bool = False) -> Generator[None]:
@@ -266,6 +266,18 @@ def _keep_open(stack: ExitStack, path: str) -> int:
     descriptor = os.open(path, os.O_RDONLY)
     stack.callback(os.close, descriptor)
     return descriptor
+
+
+def frozen(mount_point: Path, *, limit_s: float) -> AbstractContextManager[None]:
+    """Suspend the writes to a local file system during the block. See `SecondDisk.hung`."""
+    return _hang((), _FREEZE, limit_s, mount_point)  # outside the host, to survive a power cut
+
+
+@contextmanager
+def _hang(enter: Sequence[str], script: str, limit_s: float, target: object) -> Generator[None]:
+    with _shell(enter, script, limit_s, target) as (process, _):
+        yield
+    assert process.returncode != _TIMED_OUT, f"the test was blocked for {limit_s:g} s"
 
 
 @contextmanager

@@ -48,7 +48,7 @@ async def attach(backend: LocalNode, request: web.Request) -> web.StreamResponse
     awaits_next = state is ContainerState.EXITED and is_standalone(task) and not wants_logs
     awaits_next = awaits_next and query_flag(request, "stream")
     if state is ContainerState.CREATED or awaits_next:
-        local.runtime.announce_client(task.id)
+        await local.runtime.announce_client(task.id)
     if state is not ContainerState.CREATED and not wants_logs:
         since_ns = int(backend.now() * 1e9)
     emit(backend, task, "attach")

@@ -15,7 +15,7 @@ from cluster.control.scheduler.candidates import Candidate
 from cluster.control.slot_history import slot_nodes
 from cluster.control.stateful import is_bound_to, takes_bound_tasks, volume_nodes
 from cluster.model.container import is_container_image
-from cluster.model.faults import is_image_store_hung
+from cluster.model.faults import IMAGE_STORE, TASK_DIRECTORIES, has_hung_disk
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Condition, Feature, can_start_tasks, go_architecture
 from cluster.model.service import PortSpec, publishes_sctp
@@ -91,11 +91,8 @@ class Filters:
             for node in snapshot.nodes.values()
             if Condition.DISK_PRESSURE in node.description.conditions
         )
-        self._hung = frozenset(
-            node.id
-            for node in snapshot.nodes.values()
-            if is_image_store_hung(node.description.faults)
-        )
+        self._without_images = _nodes_with_hung_disk(snapshot, IMAGE_STORE)
+        self._without_tasks = _nodes_with_hung_disk(snapshot, TASK_DIRECTORIES)
         self._all: tuple[tuple[Callable[[Task, Candidate], bool], str], ...] = (
             (partial(_is_available, snapshot), "{nodes} not available for new tasks"),
             (_has_resources, "insufficient resources on {nodes}"),
@@ -113,8 +110,10 @@ class Filters:
         )
         if self._full:
             self._all += ((self._has_disk_space, "disk pressure on {nodes}"),)
-        if self._hung:
+        if self._without_images:
             self._all += ((self._has_image_store, "image store does not respond on {nodes}"),)
+        if self._without_tasks:
+            self._all += ((self._has_task_disk, "disk for tasks does not respond on {nodes}"),)
 
     def rejection(self, task: Task, candidate: Candidate) -> str | None:
         """Return the message of the first filter that the node fails, or None if the task fits.
@@ -140,16 +139,21 @@ class Filters:
         A node qualifies if it stores the task's volumes. If it is only low on disk space, it also
         does if it has run the same replica before.
         """
-        if not (self._full or self._hung):
+        hung = self._without_images | self._without_tasks
+        if not (self._full or hung):
             return frozenset()
         with_data = volume_nodes(self._snapshot, task)
         own = slot_nodes(self._snapshot, task) | with_data
-        return self._full.intersection(own) | self._hung.intersection(with_data)
+        return self._full.intersection(own) | hung.intersection(with_data)
 
     def _has_image_store(self, task: Task, candidate: Candidate) -> bool:
-        if candidate.node.id not in self._hung or not is_container_image(task.spec.image):
+        if candidate.node.id not in self._without_images or not is_container_image(task.spec.image):
             return True
         return candidate.node.id in self.exemptions(task)
+
+    def _has_task_disk(self, task: Task, candidate: Candidate) -> bool:
+        node = candidate.node.id
+        return node not in self._without_tasks or node in self.exemptions(task)
 
     def _has_disk_space(self, task: Task, candidate: Candidate) -> bool:
         return candidate.node.id not in self._full or candidate.node.id in self.exemptions(task)
@@ -183,6 +187,11 @@ class Filters:
 
 def _meets_constraints(task: Task, candidate: Candidate) -> bool:
     return meets(candidate.node, task.spec.placement.constraints)
+
+
+def _nodes_with_hung_disk(snapshot: Snapshot, user: str) -> frozenset[NodeId]:
+    nodes = snapshot.nodes.values()
+    return frozenset(node.id for node in nodes if has_hung_disk(node.description.faults, user))
 
 
 def _is_available(snapshot: Snapshot, task: Task, candidate: Candidate) -> bool:

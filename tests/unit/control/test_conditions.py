@@ -93,6 +93,13 @@ def test_only_containers_avoid_a_node_whose_image_store_hangs() -> None:
     assert (nodes(world), nodes(world, "tool")) == ("bb", "a")
 
 
+def test_all_tasks_avoid_a_node_whose_disk_for_tasks_hangs() -> None:
+    world = world_after("node a hung=tasks:/srv", "service tool image=host replicas=2")
+    assert "no suitable node (disk for tasks does not respond on 1 node)" in world.handle("tasks")
+    world.handle("node b\nrun")
+    assert nodes(world, "tool") == "bb"
+
+
 def test_containers_use_a_node_on_which_another_disk_hangs() -> None:
     assert nodes(world_after("node a hung=/srv", "service web image=nginx")) == "a"
 

@@ -53,7 +53,7 @@ def start(request: pytest.FixtureRequest, runtime: SupervisedRuntime) -> Start:
         )
         await runtime.prepare(run_spec)
         if is_announced:
-            runtime.announce_client(run_spec.task_id)
+            await runtime.announce_client(run_spec.task_id)
         await runtime.start(run_spec, None)
         return run_spec.task_id
 
