@@ -12,7 +12,7 @@ role is forwarded, and the destination node checks it again (see `http.access`).
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from http import HTTPStatus
@@ -32,7 +32,7 @@ from cluster.api.http.access import (
     USER_HEADER,
     is_read_only,
 )
-from cluster.api.http.lookup import find_node
+from cluster.api.http.lookup import find_by_container_name, find_node
 from cluster.api.http.node_client import NodeCall, open_node_call
 from cluster.api.http.reader_slots import ReaderSlots
 from cluster.api.http.routes import Route, RouteTable
@@ -68,6 +68,7 @@ _REQUEST_HEADERS = (
     "User-Agent", FINGERPRINT_HEADER, ROLE_HEADER, USER_HEADER,
 )  # fmt: skip
 _RESPONSE_HEADERS = ("content-length", STAT_HEADER.lower())
+_CONTAINER_SEGMENT = re.compile(r"(?<=/containers/)[^/?]+")
 
 routes = RouteTable()
 
@@ -107,20 +108,24 @@ class NodeProxy:
 
         Other routes are returned unchanged.
         """
-        locate: Callable[[str], Node | None]
-        if route.path.startswith("/containers/{id}"):
-            locate = self._node_of_container
-        elif route.path.startswith("/exec/{id}"):
-            locate = self._node_of_exec
-        else:
+        is_for_container = route.path.startswith("/containers/{id}")
+        if not is_for_container and not route.path.startswith("/exec/{id}"):
             return route
+        locate = self._node_of_container if is_for_container else self._node_of_exec
 
         async def handler(request: web.Request) -> web.StreamResponse:
             # Managers can briefly disagree about a task's node, so forward at most once.
-            node = None if PROXIED_HEADER in request.headers else locate(request.match_info["id"])
+            if PROXIED_HEADER in request.headers:
+                return await route.handler(request)
+            target = request.rel_url.raw_path_qs
+            if is_for_container and (task := self._task_named(request.match_info["id"])):
+                # Only the managers know a name that is newer than the task, so pass on its ID.
+                request.match_info["id"] = container_id(task.id)
+                target = _CONTAINER_SEGMENT.sub(container_id(task.id), target, count=1)
+            node = locate(request.match_info["id"])
             if node is None or node.id == self._backend.membership().node:
                 return await route.handler(request)
-            return await _forward(self._backend, request, node, request.rel_url.raw_path_qs)
+            return await _forward(self._backend, request, node, target)
 
         return replace(route, handler=handler)
 
@@ -138,6 +143,14 @@ class NodeProxy:
                 return await route.handler(request)
 
         return replace(route, handler=handler)
+
+    def _task_named(self, name: str) -> Task | None:
+        """Return the task with a `container_name`, unless a local container has that very name."""
+        with suppress(NotFoundError, InvalidArgumentError, UnavailableError):
+            _, local = find_container(self._backend, name)
+            if name in (task_name(local), container_id(local.id)):
+                return None
+        return find_by_container_name(self._backend.snapshot(), name)
 
     def _node_of_container(self, name: str) -> Node | None:
         with suppress(NotFoundError, UnavailableError):

@@ -31,7 +31,7 @@ from cluster.compose.service import (
     read_service,
 )
 from cluster.compose.tree import ComposeError, Location, Problem, Problems, YamlNode
-from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
+from cluster.model.label_names import CONTAINER_NAME_LABEL, HTTPS_LABEL, STACK_LABEL
 from cluster.model.templates import is_template
 
 _Definitions = dict[str, dict[str, YamlNode]]
@@ -127,17 +127,27 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)
+    services: list[Json] = []
+    for spec in stack.services:
+        node = definitions["service"][str(spec["Name"])]
+        services.append(_with_container_name(with_purpose(spec, node, dependencies), node))
     return replace(
         stack,
-        services=[
-            with_purpose(spec, definitions["service"][str(spec["Name"])], dependencies)
-            for spec in stack.services
-        ],
+        services=services,
         notes=ignored_key_notes(project),
         dependencies=dependencies,
         pre_start=pre_start,
         unset_variables=tuple(problems.warnings),
     )
+
+
+def _with_container_name(spec: Json, node: YamlNode) -> Json:
+    """Record a service's `container_name`, except for a job, which a new label would run again."""
+    name = node.at("container_name").text()
+    is_job = not {"ReplicatedJob", "GlobalJob"}.isdisjoint(cast("Json", spec["Mode"]))
+    if not name or is_job:
+        return spec
+    return {**spec, "Labels": {**cast("Json", spec["Labels"]), CONTAINER_NAME_LABEL: name}}
 
 
 def _add_secrets(stack: Stack, project: Project, read: ReadFile, problems: Problems) -> None:

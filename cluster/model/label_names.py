@@ -5,6 +5,8 @@ They are apart from `cluster.model.labels`, whose import would slow down `servic
 
 from __future__ import annotations
 
+CONTAINER_NAME_LABEL = "com.docker.stack.container-name"
+"""Service label in which `stack deploy` records `container_name`. Adding it replaces no task."""
 DEVICES_LABEL = "hivewire.devices"
 HTTPS_LABEL = "hivewire.https"
 SCHEDULE_LABEL = "hivewire.schedule"

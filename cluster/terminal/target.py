@@ -9,6 +9,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import ID_LENGTH
+from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.terminal.service_status import slot_of
 
 
@@ -52,6 +53,9 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # a global service's slot is a node ID
     service, slot = (service, slot) if service and is_slot else (name, "")
     found = daemon.find(f"/services/{segment(service)}")
+    is_exact = found is not None and service in (found.text("Spec.Name"), found.text("ID"))
+    if not is_exact and _is_container_name(daemon, name):
+        return None  # although a short name, such as `db`, may also be the prefix of an ID
     if found is None:
         return daemon.find(f"/tasks/{segment(name)}")
     tasks = daemon.get("/tasks", {"filters": {"service": [found.text("ID")]}}).items()
@@ -59,6 +63,12 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     if not tasks:
         raise CliError(f"no task found for {name}: see `hivewire service ps {service}`")
     return max(tasks, key=_rank)
+
+
+def _is_container_name(daemon: Client, name: str) -> bool:
+    """Return whether a Compose service has this `container_name`, which the daemon resolves."""
+    query = {"filters": {"label": [f"{CONTAINER_NAME_LABEL}={name}"]}}
+    return bool(daemon.get("/services", query).items())
 
 
 def _rank(task: JsonObject) -> tuple[bool, bool, bool, int, str]:

@@ -108,7 +108,10 @@ _NOTES: Mapping[str, str] = {
     "services.*.build.platforms": "Must list the manager's, and no other of the cluster.",
     "services.*.build.secrets": "From `file` or `environment`.",
     "services.*.build.tags": "Applied in the builder and in the cluster.",
-    "services.*.container_name": "A DNS alias of the service.",
+    "services.*.container_name": (
+        "A DNS alias of the service. Except for a job, also the name of its first running replica "
+        "in commands such as `exec`. If several services have it, a manager rejects the command."
+    ),
     "services.*.cpus": "`deploy.resources` takes precedence.",
     "services.*.depends_on": "See [Run migrations](../guides/migrations.md).",
     "services.*.pre_start": "Each step runs as a job, before the service is created or updated.",

@@ -8,13 +8,15 @@ from typing import Protocol, TypeVar
 from cluster.api.docker_json.node_network import find_node_network
 from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, TaskId
+from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.model.network import Network
 from cluster.model.node import Node
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.syntax.text import printable
-from cluster.model.task import Task, is_standalone, task_name
+from cluster.model.task import Task, TaskState, is_standalone, task_name
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 _DISTINCT_PREFIX_LENGTH = 4
 """Shorter hostnames, such as `w1`, too often match a random ID by chance."""
@@ -83,6 +85,35 @@ def find_task(snapshot: Snapshot, text: str) -> Task:
     # Workers choose the names and IDs of standalone containers, and must not shadow other tasks.
     replicas = [task for task in snapshot.tasks.values() if not is_standalone(task)]
     return _find("task", text, replicas, task_name)
+
+
+def find_by_container_name(snapshot: Snapshot, name: str) -> Task | None:
+    """Return the running task of the service with this `container_name`, or None if none has it.
+
+    Of several replicas, the first is chosen. If a replica was replaced, its newest task is.
+
+    Raises:
+        NotFoundError: If that service has no running task.
+        InvalidArgumentError: If several services have that name, for example in two stacks.
+    """
+    services = [
+        service
+        for service in snapshot.services.values()
+        if service.spec.labels.get(CONTAINER_NAME_LABEL) == name
+    ]
+    if not services:
+        return None
+    if len(services) > 1:
+        names = ", ".join(sorted(it.spec.name for it in services))
+        raise InvalidArgumentError(
+            f"container name {name} is ambiguous: the services {names} have it. Name a replica, "
+            f"such as {min(it.spec.name for it in services)}.1"
+        )
+    tasks = snapshot.tasks.by_service.get(services[0].id, NO_TASKS).values()
+    running = [task for task in tasks if task.status.state is TaskState.RUNNING]
+    if not running:  # otherwise, a name such as `db` could match the ID of another container
+        raise NotFoundError(f"No such container: {name}: {services[0].spec.name} is not running")
+    return max(running, key=lambda task: (-task.slot, task.meta.created_at))
 
 
 def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> SecretOrConfig:

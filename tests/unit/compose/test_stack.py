@@ -14,6 +14,7 @@ from cluster.compose.project import load
 from cluster.compose.reader import write_yaml
 from cluster.compose.stack import translate
 from cluster.compose.tree import ComposeError
+from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.stack.purpose import PURPOSE_LABEL
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
@@ -33,6 +34,8 @@ def test_requests_equal_those_of_dockers_client(name: str) -> None:
     project = load([str(STACKS / f"{name}.yml")], {"HOME": HOME}, read)
     stack = translate(project, NAME, read)
     for service, spec in recorded["services"].items():
+        if container_name := stack.definitions["service"][service].at("container_name").text():
+            spec["Labels"][CONTAINER_NAME_LABEL] = container_name  # Docker ignores the key
         if not stack.definitions["service"][service].has("deploy"):  # a deliberate difference
             spec["Labels"][DEFAULTS_LABEL] = COMPOSE
             task = spec["TaskTemplate"]

@@ -46,6 +46,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import NodeId, TaskId
+from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.model.task import Task, container_id, is_ended, is_standalone, slot_name, task_name
 from cluster.runtime.base import TaskRuntimeError
 
@@ -299,6 +300,7 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
 
     A slot name such as `web.1` matches the running task `web.1.<task ID>`. So does the hostname
     that a bound replica keeps, because programs use theirs as the ID of their own container.
+    A `container_name` matches if the service had it when the task was created.
 
     Returns:
         The node's tasks and runtime, and the matching task.
@@ -321,6 +323,7 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
         or [task for task in tasks if task_name(task) == name]
         or [task for task in running if slot_name(task) == name]
         or [task for task in running if text and task.kept_hostname == text]
+        or [task for task in running if task.service_labels.get(CONTAINER_NAME_LABEL) == name]
         or [task for task in tasks if text and container_id(task.id).startswith(text)]
     )
     if not found:

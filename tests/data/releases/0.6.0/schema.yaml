@@ -997,6 +997,7 @@ cluster.model.ids.Meta:
   updated_at: [float, true, 0]
   version: [int, true, 0]
 cluster.model.label_names:
+  CONTAINER_NAME_LABEL: [com.docker.stack.container-name, true, null]
   DEVICES_LABEL: [hivewire.devices, true, null]
   HTTPS_LABEL: [hivewire.https, true, null]
   SCHEDULE_LABEL: [hivewire.schedule, true, null]
