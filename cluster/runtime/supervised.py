@@ -641,7 +641,9 @@ class SupervisedRuntime:
             self._standbys.add(task_id)
             return
         async with self._watching_image(directory):  # its files are copied into empty volumes
-            mounts = await self._mounts.prepare(task_id, _with_tun(run_spec), files, run_spec.slot)
+            mounts = await self._mounts.prepare(
+                task_id, _with_tun(run_spec), files, run_spec.slot, run_spec.stack
+            )
         complete = await self._with_devices(run_spec, mounts)
         await self._disk.check()
         # They are saved even if there are none, so that a missing file is a loss.

@@ -45,6 +45,7 @@ from cluster.linux.mount_table import declared_mount_points, is_in, mount_of, re
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError
 from cluster.model.faults import Fault, FaultKind, safe_identifier
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.image_volumes import SERVICE_LABEL, is_random_name
 from cluster.model.task import Task
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError, missing_mount_point
@@ -107,6 +108,8 @@ class VolumeRequest:
     options: Mapping[str, str] = field(default_factory=dict[str, str])
     slot: str = ""
     """The `slot_key` of the task."""
+    stack: str = ""
+    """Name of the task's stack, if it has one."""
 
 
 class _File(msgspec.Struct):
@@ -341,6 +344,8 @@ class Catalog:
         if uses != self._uses.get(task, []):
             self._uses[task] = uses
             self.save()
+        for one in requested:
+            self._record_if_external(one)
         if new := self._with_data(uses) - self._expected:  # only now do their directories exist
             self._expected |= new
             self.save()
@@ -472,6 +477,18 @@ class Catalog:
         self._forget_disk(name)
         self._volumes[new_name] = Volume(new_name, self._volumes.pop(name).created_at)
         return True
+
+    def _record_if_external(self, requested: VolumeRequest) -> None:
+        """Remove a stack's label from a volume that it has created, but now declares external.
+
+        `stack rm --volumes` selects by that label, also when the declaration is gone.
+        """
+        volume = self._volumes.get(requested.name)
+        is_external = bool(requested.stack) and STACK_LABEL not in requested.labels
+        if volume and is_external and volume.labels.get(STACK_LABEL) == requested.stack:
+            labels = {key: value for key, value in volume.labels.items() if key != STACK_LABEL}
+            self._volumes[volume.name] = replace(volume, labels=labels)
+            self.save()
 
     def _with_data(self, uses: Iterable[VolumeRef]) -> set[str]:
         """Return the named volumes among `uses` that store their files in the data root."""

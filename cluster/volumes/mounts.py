@@ -108,7 +108,7 @@ class TaskMounts:
         self._store.disks.end(task)
 
     async def prepare(
-        self, task: str, mounts: Sequence[Mount], image: ImageFiles, slot: str = ""
+        self, task: str, mounts: Sequence[Mount], image: ImageFiles, slot: str = "", stack: str = ""
     ) -> tuple[MountPoint, ...]:
         """Create and fill a task's volumes, check its bind sources, and return the mounts in order.
 
@@ -119,6 +119,7 @@ class TaskMounts:
             mounts: The mounts in the task's spec.
             image: Layers and declared volumes of the task's image.
             slot: The `slot_key` of the task.
+            stack: Name of the task's stack, if it has one.
 
         Raises:
             ClusterError: If a mount is invalid or unavailable. The message is Docker's where
@@ -129,7 +130,8 @@ class TaskMounts:
         mounts = with_volumes_of(image.volumes, mounts, held)
         if not mounts:
             return ()
-        requested = [_volume_request(it, slot) for it in mounts if it.kind is MountKind.VOLUME]
+        volume_mounts = (it for it in mounts if it.kind is MountKind.VOLUME)
+        requested = [_volume_request(it, slot, stack) for it in volume_mounts]
         try:
             volumes = await self._store.attach(task, requested) if requested else {}
         except ServerDownError as error:
@@ -241,9 +243,9 @@ class TaskMounts:
         return requested
 
 
-def _volume_request(mount: Mount, slot: str) -> VolumeRequest:
+def _volume_request(mount: Mount, slot: str, stack: str) -> VolumeRequest:
     return VolumeRequest(
-        mount.target, mount.source, dict(mount.labels), dict(mount.driver_options), slot
+        mount.target, mount.source, dict(mount.labels), dict(mount.driver_options), slot, stack
     )
 
 

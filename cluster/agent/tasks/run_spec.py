@@ -9,6 +9,7 @@ import msgspec
 
 from cluster.model.container import HOST_GATEWAY, DnsOptions, NodeNetwork
 from cluster.model.generic_resources import environment
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, values_of
@@ -84,6 +85,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         stop_grace_s=spec.stop_grace_s,
         mounts=spec.mounts,
         slot=slot_key(task.service, task.slot),
+        stack=task.service_labels.get(STACK_LABEL, ""),
         bound_targets=_bound_targets(task, spec),
         options=spec.options,
         allows_socketcall=task.service_settings.allows_socketcall,

@@ -63,8 +63,8 @@ from cluster.state.changes import ABSENT, DeleteNetwork, PutNetwork
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 from cluster.store.committer import Decision
 
-STOPPING_TASKS_TIMEOUT_S = 20.0
-"""Maximum time that a deletion waits for stopping tasks: twice the default stop grace period."""
+STOP_MARGIN_S = 20.0
+"""Time for which a deletion waits for stopping tasks, in addition to their longest grace period."""
 _FILTERS = frozenset({"driver", "id", "label", "name", "scope", "type", "dangling"})
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
 
@@ -246,8 +246,10 @@ async def _wait_for_stopping_tasks(backend: StoreAndLocal, networks: Sequence[Ne
     def have_stopped() -> bool:
         return not any(_is_used_only_by_stopping_tasks(backend.snapshot(), n) for n in networks)
 
+    tasks = (task for it in networks for task in _attached_tasks(backend.snapshot(), it))
+    grace_s = max((task.spec.stop_grace_s for task in tasks), default=0.0)
     with backend.watch() as changed:
-        await wait_until(have_stopped, changed, STOPPING_TASKS_TIMEOUT_S)
+        await wait_until(have_stopped, changed, grace_s + STOP_MARGIN_S)
 
 
 @routes.post("/networks/prune")

@@ -6,23 +6,27 @@ noticeably slow down `stack ls`, `ps` and `services`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.tasks.task import show_tasks
-from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError
+from cluster.client.api import Client
+from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.stack.release import RELEASE_LABEL
-from cluster.stack.lock import check_not_overtaken, locked, read_start
+from cluster.stack.lock import locked, read_start
 from cluster.terminal.options import client, detach_options, format_option, list_options
 from cluster.terminal.output import Table, echo, image_name, show, time_fields
 from cluster.terminal.values import filters as parse_filters
+
+if TYPE_CHECKING:
+    from cluster.stack.removal.ownership import VolumeCopy
 
 _HEADERS = {"Name": "NAME", "Services": "SERVICES"}
 _RELEASE_COLUMNS = ("Release", "Created", "User", "Commit", "Result", "Images")
@@ -294,39 +298,44 @@ stack.add_command(logs)
 
 @stack.command("rm")
 @click.argument("names", nargs=-1, required=True, metavar="STACK...", help="Stack names.")
-def remove(*, names: tuple[str, ...]) -> None:
+@click.option(
+    "-v",
+    "--volumes",
+    is_flag=True,
+    help="Also delete the volumes that the stack has created, with their data, on all nodes.",
+)
+@click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
+def remove(*, names: tuple[str, ...], volumes: bool, force: bool) -> None:
     """Remove one or more stacks.
 
-    Removes the services, secrets, configs and networks of each stack. Volumes are kept.
+    Stops each service before those in its `depends_on`, and waits for its tasks. Then removes the
+    stack's secrets, configs and networks.
+
+    Volumes are kept, unless you pass --volumes, which lists them and asks first. It never deletes
+    a volume that is external, that the stack did not create, or that another service or container
+    uses. It also works for a stack that is already removed.
     """
+    from cluster.stack.removal.sequence import remove_stack  # noqa: PLC0415
+
+    if volumes and not force and not sys.stdin.isatty():
+        raise CliError(
+            "failed to ask for confirmation: no terminal. Use --force\nNothing was changed."
+        )
     failures: list[str] = []
     start = read_start(client())
     for name in names:
+        confirm = partial(_confirm_deletion, name, force=force) if volumes else None
         with locked(client(), name, start) as daemon:
-            releases = _members(daemon, "/configs", name, {"label": [RELEASE_LABEL]})
-            check_not_overtaken(name, start, releases)
-            failures += _remove_members(daemon, name)
+            failures += remove_stack(daemon, name, start, confirm)
     if failures:
         raise CliError("\n".join(failures))
 
 
-def _remove_members(daemon: Client, name: str) -> Iterator[str]:
-    """Remove the objects of a stack, and yield a message for each failure."""
-    found = [
-        (kind, item)
-        for kind in ("service", "secret", "config", "network")
-        for item in _members(daemon, f"/{kind}s", name)
-    ]
-    if not found:
-        yield f"nothing found in stack: {name}"
-    for kind, item in found:
-        identifier = item.text("ID") or item.text("Id")
-        title = item.text("Spec.Name") or item.text("Name")
-        try:
-            daemon.delete(f"/{kind}s/{segment(identifier)}")
-            echo(f"Removed {kind} {title}")
-        except ApiError as error:
-            yield f"{kind} {title}: {error.reason}"
+def _confirm_deletion(name: str, volumes: Sequence[VolumeCopy], *, force: bool) -> bool:
+    echo(f"Volumes of stack {name}:", err=True)
+    for volume in volumes:
+        echo(f"  {volume}", err=True)
+    return force or click.confirm("Remove the stack, and delete all data in them?", err=True)
 
 
 def _members(

@@ -34,6 +34,7 @@ from cluster.stack.releases.release import (
     config_ids,
     expired,
 )
+from cluster.stack.releases.stop_order import DependsOn, depends_on_labels
 from cluster.stack.specs import image_of
 from cluster.terminal.service_status import is_job, purpose_of_spec
 from cluster.terminal.service_watch import STOPPED_UPDATES, past_events
@@ -116,15 +117,16 @@ class History:
         *,
         is_rolled_back: bool,
         start: int = UNKNOWN_START,
+        depends_on: DependsOn | None = None,
     ) -> None:
-        """Store the stack's services as a new release, with the `start` of its deployment."""
+        """Store the stack's services as a new release. For the last two arguments, see `save`."""
         specs = self.state.specs
         content = {"Images": images, "User": user, "Commit": commit}
         data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
         keeps = config_ids(*specs.values()) | {digest_of(image_of(it)) for it in specs.values()}
         labels = {STACK_LABEL: self.stack, RELEASE_KEEPS_LABEL: " ".join(sorted(keeps)).strip()}
         labels |= _outcome_labels(result, is_rolled_back=is_rolled_back)
-        labels |= start_labels(start)
+        labels |= start_labels(start) | depends_on_labels(depends_on)
         first = self.releases[-1].number + 1 if self.releases else 1
         for number in range(first, first + NUMBERS_TRIED_MAX):
             body = {
@@ -141,15 +143,18 @@ class History:
                 return
         raise CliError(f"other configs have the names from {self.stack}.release.{first} on")
 
-    def save(self, release: Release, start: int = UNKNOWN_START) -> None:
+    def save(
+        self, release: Release, start: int = UNKNOWN_START, depends_on: DependsOn | None = None
+    ) -> None:
         """Store the result of a release and whether it was rolled back, if they have changed.
 
-        A command that records no release of its own also passes its `start`.
+        A command that records no release of its own also passes its `start` and, if it has read a
+        Compose file, the file's `depends_on`.
         """
         config = release.config
         old = release.config.fields("Spec.Labels")
         labels = old | _outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
-        labels |= start_labels(start)
+        labels |= start_labels(start) | depends_on_labels(depends_on)
         if labels != old:
             query = {"version": str(config.number("Version.Index"))}
             body = {"Name": config.text("Spec.Name"), "Labels": labels}

@@ -101,15 +101,24 @@ def _record(
     after = History(before.daemon, before.stack)
     images = sorted({plan.images[str(it["Name"])].reference for it in inputs.stack.services})
     last = before.releases[-1] if before.releases else None
+    depends_on = inputs.stack.dependencies
     if plan.has_changes() or last is None:
         commit = _commit(Path(inputs.project.directory))
-        after.add(result, images, _user(), commit, is_rolled_back=is_rolled_back, start=start)
+        after.add(
+            result,
+            images,
+            _user(),
+            commit,
+            is_rolled_back=is_rolled_back,
+            start=start,
+            depends_on=depends_on,
+        )
         if last:
             before.save(last)
     else:
         if result is Result.SUCCEEDED and last is before.current and last.images == images:
             last = replace(last, result=result)  # its services have recovered
-        before.save(last, start)
+        before.save(last, start, depends_on)
     after.prune()
 
 

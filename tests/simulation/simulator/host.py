@@ -197,7 +197,9 @@ class SimulatedRuntime(MemoryRuntime):
         files = ImageFiles(owner=(-1, -1))  # chown(2) then needs no privileges
         try:
             self._machine.disk.allocate()
-            await self.mounts.prepare(run_spec.task_id, run_spec.mounts, files, run_spec.slot)
+            await self.mounts.prepare(
+                run_spec.task_id, run_spec.mounts, files, run_spec.slot, run_spec.stack
+            )
         except (ClusterError, OSError) as error:
             raise TaskRuntimeError(
                 f"failed to prepare the task: {error}", error_reason(error)

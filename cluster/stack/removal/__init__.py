@@ -1,0 +1,1 @@
+"""`stack rm`. Start at `sequence.remove_stack`."""
