@@ -109,6 +109,37 @@ chmod 755 /usr/local/bin/entrypoint
 )
 """Needs `POSTGRES_PASSWORD` or `POSTGRES_PASSWORD_FILE`."""
 
+RABBITMQ = Image(
+    "rabbitmq",
+    ("rabbitmq-server",),
+    {
+        "Entrypoint": ["entrypoint"],
+        "Cmd": ["rabbitmq-server"],
+        "Env": [
+            f"PATH=/usr/lib/rabbitmq/bin:{SEARCH_PATH}",
+            "HOME=/var/lib/rabbitmq",
+            "LANG=C.UTF-8",
+        ],
+        "Volumes": {"/var/lib/rabbitmq": {}},
+        "ExposedPorts": {"5672/tcp": {}, "15672/tcp": {}},
+    },
+    r"""
+find /var/lib/rabbitmq -mindepth 1 -delete
+echo '[rabbitmq_management].' >/etc/rabbitmq/enabled_plugins
+printf 'loopback_users.guest = false\nlog.console = true\n' >/etc/rabbitmq/rabbitmq.conf
+cat >/usr/local/bin/entrypoint <<'END'
+#!/bin/bash -e
+if [[ $1 = rabbitmq* ]] && [ $UID = 0 ]; then
+    find /var/lib/rabbitmq ! -user rabbitmq -exec chown rabbitmq {} +
+    exec setpriv --reuid rabbitmq --regid rabbitmq --clear-groups "$@"
+fi
+exec "$@"
+END
+chmod 755 /usr/local/bin/entrypoint
+""",
+)
+"""Like `rabbitmq:management`. The user `guest` has the password `guest`."""
+
 REDIS = Image(
     "redis",
     ("redis-server",),
