@@ -156,7 +156,7 @@ class VirtualService:
 
     vip: Address
     backends: tuple[Address, ...]
-    """Endpoint addresses in sorted order, excluding those that are draining or unhealthy."""
+    """Endpoint addresses in sorted order: those that serve, or else those that are starting."""
     balancing: Balancing = ROUND_ROBIN
 
     def to_ipv6(self, pair: SubnetPair) -> VirtualService:

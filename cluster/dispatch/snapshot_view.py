@@ -220,4 +220,5 @@ def _service_info(service: Service, names: Mapping[str, str]) -> ServiceInfo:
             service.spec.mode.is_job or is_at_most_one(service.spec.task, service.spec.settings)
         ),
         policy=access_policy(service.spec, names),
+        has_one_replica=not service.spec.mode.is_global and service.spec.replicas <= 1,
     )

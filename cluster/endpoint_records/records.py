@@ -53,7 +53,7 @@ class Phase(IntEnum):
     """The lifecycle phase of an endpoint, which determines whether it receives new connections."""
 
     STARTING = 0
-    """The task has an address and must receive replies, but gets no incoming connections yet."""
+    """The task has an address. Its VIP leads to it only while no task of its service serves."""
     SERVING = 1
     DRAINING = 2
     """The task is about to stop. It is still reachable, but must not get new connections."""

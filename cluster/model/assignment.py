@@ -38,6 +38,8 @@ class ServiceInfo:
     """Whether a node may restart tasks without a manager, unless their own mounts forbid it."""
     policy: AccessPolicy | None = None
     """The callers that the service admits, or None if it admits all."""
+    has_one_replica: bool = False
+    """Whether the service declares at most one replica. Its tasks may still overlap."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ Deliberate differences from Swarm:
   Negative answers carry no SOA record, so resolvers do not cache them (RFC 2308, section 5).
 - A client that then tries its search domains gets empty answers too (`SearchGuard`).
 - A task that is not serving yet finds itself and its starting peers under their shared names.
-  Under the names that its health check needs, it finds only itself, with a TTL of 0.
+- Under its `View.own_names`, a task finds only itself, with a TTL of 0.
 - A name has AAAA records only while all its servers listen on IPv6. They always get `TASK_TTL_S`,
   because an update can change that.
 - Every name also exists below `SEARCH_DOMAIN`, whose names are never forwarded.

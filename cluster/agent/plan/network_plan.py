@@ -104,7 +104,7 @@ def plan_network(
             for a, e in sorted({**stranded_endpoints, **endpoints}.items())
             if e.owner in tunnels
         ),
-        services=services,
+        services=_with_starting_backends(services, resolved, endpoints, subnets),
         names=tuple(names[n] for n in sorted(names)),
         pointers=_pointers(resolved, {a: e.record for a, e in endpoints.items()}, names, name),
         mtu=network.spec.mtu,
@@ -148,6 +148,28 @@ def _services(
     return tuple(
         VirtualService(vip, tuple(found), balancing[vip]) for vip, found in backends.items()
     )
+
+
+def _with_starting_backends(
+    services: tuple[VirtualService, ...],
+    resolved: ResolvedEndpoints,
+    endpoints: Mapping[Address, Endpoint],
+    subnets: Sequence[Subnet],
+) -> tuple[VirtualService, ...]:
+    """Return the services, with the starting tasks as the backends of those that have none.
+
+    Members that are healthy only once they reach each other could otherwise never start. Such a VIP
+    would refuse every connection, so no request fails because of this.
+    """
+    starting = {
+        address: endpoint.record
+        for address, endpoint in endpoints.items()
+        if endpoint.record.phase is Phase.STARTING
+    }
+    if not starting:
+        return services
+    fallbacks = {it.vip: it for it in _services(resolved, starting.values(), starting, subnets)}
+    return tuple(it if it.backends else fallbacks.get(it.vip, it) for it in services)
 
 
 def _names(

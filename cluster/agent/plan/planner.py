@@ -5,7 +5,8 @@ The plan is the node's desired network configuration. Invariants:
 - A task on another node is in the plan exactly while its gossip record exists, its node is a
   cluster member, and its host is up.
 - New connections go only to serving tasks on the nodes that `traffic` selects. If a service slot
-  has several such tasks, only the latest receives them.
+  has several such tasks, only the latest receives them. A VIP without any falls back to the tasks
+  that are starting, but a published port does not.
 - With the previous plan's `Memo`, only the changed services, ports and sandboxes are planned again.
   The other parts are the identical objects as in that plan, so that consumers can skip them.
 """
@@ -43,7 +44,7 @@ from cluster.agent.plan.https_routes import (
 )
 from cluster.agent.plan.network_plan import plan_groups
 from cluster.agent.plan.node_ports import cluster_ports, gossip_endpoints, host_ports
-from cluster.agent.plan.own_names import with_own_names
+from cluster.agent.plan.own_names import with_checked_names, with_names_of_only_replicas
 from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services
@@ -211,10 +212,13 @@ def _plan(memo: Memo, view: PlanInputs) -> PlanResult | None:
     ingress = scopes[INGRESS_SCOPE]
     checks, policies = access_plan.network_checks(view.assignment), _policies(memo, view, scopes)
     sandboxes = memo.call("", _sandboxes, memo, own, nodes, checks, policies)
+    sandboxes = memo.call("", with_names_of_only_replicas, memo, sandboxes, view.assignment)
     networks = tuple(_networks(memo, view, nodes, sandboxes, scopes))
     if view.checked_hosts:
         sandboxes = tuple(
-            with_own_names(sandbox, view.checked_hosts.get(TaskId(sandbox.id)), records, networks)
+            with_checked_names(
+                sandbox, view.checked_hosts.get(TaskId(sandbox.id)), records, networks
+            )
             for sandbox in sandboxes
         )
     ports = _ports(memo, own, nodes, ingress)

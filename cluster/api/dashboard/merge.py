@@ -182,9 +182,10 @@ def _compare(
     desired = {it for it in desired if by_address[it].node in preferred} or desired
     anywhere = set[str]().union(*backends)
     missing = desired - anywhere.intersection(*backends)
-    return BalancerRow(
-        node, target, len(desired), named(anywhere), named(missing), named(anywhere - desired)
-    )
+    surplus = anywhere - desired
+    if not desired and target.partition("/")[0] not in set(Protocol):
+        surplus -= by_address.keys()  # a VIP falls back to the tasks that are starting
+    return BalancerRow(node, target, len(desired), named(anywhere), named(missing), named(surplus))
 
 
 def ingress_tables(

@@ -140,6 +140,8 @@ def _check_dns(case: Case, evidence: Evidence) -> Step:
     if case.target.is_address:
         return Step("dns", StepResult.SKIPPED, "the destination is an IP address")
     expected = {case.vip} if case.vip else set(case.addresses)
+    if case.destination is not None and source in case.destination.tasks:
+        expected.add(case.address_of(source))  # see `cluster.agent.plan.own_names`
     for address, name in source.spec.hosts:
         if name.lower() == host and case.destination is not None and address not in expected:
             text = f"/etc/hosts of {display_name(source)} maps {host} to {loggable(address)}"
@@ -207,6 +209,9 @@ def _check_replicas(case: Case, destination: Destination, evidence: Evidence) ->
     used, probe = serving(case, evidence.source), evidence.source
     if not used:
         symptom = f"{case.vip} has no backend on node {case.node_name(case.source)}"
+        return Step(check, _FAILED, *_not_serving(case, evidence, symptom))
+    if case.vip and all(replica.status.is_opening for replica in case.replicas.values()):
+        symptom = f"{case.vip} leads only to starting tasks"
         return Step(check, _FAILED, *_not_serving(case, evidence, symptom))
     count = f"{len(used)} of {len(case.replicas)} running replicas"
     text = f"{case.vip} balances across {count}" if case.vip else f"the name refers to {count}"

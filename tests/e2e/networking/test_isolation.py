@@ -328,11 +328,14 @@ def test_health_check_reaches_its_own_task_by_name(layout: Layout, mode: str, ho
         "Networks": [{"Target": name, "Aliases": ["nickname"]}],
     }
     settings = {"EndpointSpec": {"Mode": mode}, "UpdateConfig": {"Order": "start-first"}}
-    api.call("POST", "/services/create", {"Name": name, "TaskTemplate": template, **settings})
-    (old,) = lab.wait_until("the task is healthy", lambda: api.running(name))
+    # An only replica would always resolve the name to itself.
+    spec = {"Name": name, "TaskTemplate": template, "Mode": {"Replicated": {"Replicas": 2}}}
+    api.call("POST", "/services/create", {**spec, **settings})
+    lab.wait_until("the tasks are healthy", lambda: len(api.running(name)) == 2)
+    old = {it.id for it in api.running(name)}
     api.update("services", name, TaskTemplate={**template, "ForceUpdate": 1})
     lab.wait_until(
-        "its successor is healthy", lambda: {it.id for it in api.running(name)} - {old.id}
+        "their successors are healthy", lambda: len({it.id for it in api.running(name)} - old) == 2
     )
 
     def resolve_in_task() -> str:

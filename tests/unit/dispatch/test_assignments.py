@@ -65,7 +65,12 @@ def test_assignment_has_tasks_with_their_networks_and_services() -> None:
     assert list(assignment.networks) == ["w1"]
     assert assignment.services == {
         ServiceId("s1"): ServiceInfo(
-            ServiceId("s1"), "web", EndpointMode.VIP, Endpoint(), allows_local_restart=True
+            ServiceId("s1"),
+            "web",
+            EndpointMode.VIP,
+            Endpoint(),
+            allows_local_restart=True,
+            has_one_replica=True,
         )
     }
     assert assignment_of(view, NodeId("unknown"), Issuer()) == Assignment()

@@ -740,6 +740,7 @@ cluster.model.assignment.ServiceInfo:
   allows_local_restart: [bool, true, null]
   endpoint: [Endpoint, false, null]
   endpoint_mode: [EndpointMode, false, null]
+  has_one_replica: [bool, true, null]
   https_port: [int, true, null]
   id: [str, false, null]
   name: [str, false, null]

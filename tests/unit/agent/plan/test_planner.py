@@ -173,11 +173,15 @@ def test_port_without_backends_refuses(phase: Phase | None) -> None:
     assert planned(seen).ports == (PublishedPort(Protocol.TCP, 8080, ()),)
 
 
-@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.DRAINING])
-def test_service_without_backends_refuses_and_has_its_names(phase: Phase) -> None:
+@pytest.mark.parametrize(
+    ("phase", "backends"), [(Phase.STARTING, (OWN_ADDRESS,)), (Phase.DRAINING, ())]
+)
+def test_service_without_serving_tasks_has_its_names_and_leads_only_to_starting_ones(
+    phase: Phase, backends: tuple[IPv4Address, ...]
+) -> None:
     """Peers of one service look each other up before any of them listens."""
     seen = replace(view(), phases={ONE.id: phase})
-    assert overlay(seen).services == (VirtualService(ip(VIP), ()),)
+    assert overlay(seen).services == (VirtualService(ip(VIP), backends),)
     assert names(seen)["web"] == [VIP]
     assert names(seen)["tasks.web"] == [str(OWN_ADDRESS)]
     assert [pointer.address for pointer in overlay(seen).pointers] == [ip(VIP), OWN_ADDRESS]

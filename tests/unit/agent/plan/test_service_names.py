@@ -38,14 +38,17 @@ def planned(
     entry: DirectoryEntry = DB,
     phase: Phase | None = Phase.SERVING,
     check: str = "",
+    has_one_replica: bool = False,
 ) -> NodePlan:
     """Return the plan of a node that runs `CLIENT`, a task of `web`, in `phase`."""
     endpoints = tuple(Endpoint(B, it) for it in records)
     probe = Probe(("/bin/sh", "-c", check))
+    assigned = assignment(CLIENT, networks=2)
+    web = replace(assigned.services[WEB], has_one_replica=has_one_replica)
     view = PlanInputs(
         node=A,
         assignment=replace(
-            assignment(CLIENT, networks=2), directory={NET: {ServiceId("db"): entry}}
+            assigned, services={WEB: web}, directory={NET: {ServiceId("db"): entry}}
         ),
         info=info(),
         sandboxes={CLIENT.id},
@@ -107,6 +110,35 @@ def test_starting_task_resolves_itself_and_its_starting_peers(phase: Phase | Non
     name = f"{record(3).task_name}.my-net1"
     assert resolve(zone(node), "13.1.0.10.in-addr.arpa", Type.PTR) == {name}
     assert resolve(zone(node), name) == {record(3).address}
+
+
+def test_vip_leads_to_starting_tasks_while_none_serves() -> None:
+    others = (record(2, Phase.STARTING), record(3, Phase.DRAINING))
+    node = planned(*others, phase=Phase.STARTING, check="/bin/check")
+    assert node.networks[0].services[0].backends == (record(1).address, record(2).address)
+    assert resolve(zone(node), "web") == {IPv4Address(VIP)}, "a member must find the others"
+
+
+@pytest.mark.parametrize("phase", [None, *Phase])
+@pytest.mark.parametrize("overlapping", [(), (record(2),)])
+def test_only_replica_resolves_its_service_to_itself(
+    phase: Phase | None, overlapping: tuple[EndpointRecord, ...]
+) -> None:
+    names = zone(planned(*overlapping, phase=phase, has_one_replica=True))
+    assert resolve(names, "web") == {record(1).address}
+    assert resolve(names, "web.my-net2") == {IPv4Address("10.0.2.11")}
+    assert resolve(names, "db") == {DB_VIP}
+
+
+@pytest.mark.parametrize(("phase", "check"), [(Phase.SERVING, ""), (Phase.STARTING, "/bin/check")])
+def test_only_replica_finds_another_service_under_a_name_that_both_have(
+    phase: Phase, check: str
+) -> None:
+    other = replace(record(2, phase), service=ServiceId("db"), service_name="DB", vip=DB_VIP)
+    entry = replace(DB, aliases=("web",))
+    other = replace(other, aliases=entry.aliases)
+    node = planned(other, entry=entry, phase=phase, check=check, has_one_replica=True)
+    assert resolve(zone(node), "web") == {IPv4Address(VIP), DB_VIP}
 
 
 def test_other_clients_do_not_get_starting_tasks_while_one_serves() -> None:

@@ -22,6 +22,8 @@ from cluster.api.diagnose.steps import check_network, explain
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import NodeState
+from cluster.state.apply import apply
+from cluster.state.changes import ReportStatus
 from tests.unit.api.diagnose.two_stacks import REPLICA, SHOP, VIP, A, case_for, cluster
 
 
@@ -104,3 +106,19 @@ def test_report_is_printable_and_ends_at_the_first_failure(text: str, evidence: 
     assert all(step.result is not StepResult.FAILED for step in earlier)
     assert last.remedy if last.result is StepResult.FAILED else last.check == "connection"
     assert all((step.text + step.remedy).isprintable() for step in steps)
+
+
+def test_vip_that_leads_only_to_a_starting_task_is_a_failure() -> None:
+    snapshot = cluster()
+    replica = case_for("db").replicas[REPLICA]
+    opening = replace(replica.status, is_opening=True)
+    snapshot = apply(snapshot, [ReportStatus(replica.id, replica.node, opening)], 1000)
+    probe = ProbeResult(dns=DnsResult(0, (VIP,)), backends=(REPLICA,))
+    last = explain(resolve_case(snapshot, "shop_web", Target("db")), Evidence(probe))[-1]
+    assert (last.check, last.result) == ("vip", StepResult.FAILED)
+
+
+def test_only_replica_may_resolve_its_service_to_itself() -> None:
+    probe = ProbeResult(dns=DnsResult(0, (REPLICA,)), backends=(REPLICA,))
+    steps = explain(resolve_case(cluster(), "shop_db", Target("db")), Evidence(probe))
+    assert [it.result for it in steps if it.check == "dns"] == [StepResult.OK]
