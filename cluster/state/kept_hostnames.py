@@ -28,7 +28,10 @@ OwnerHostnames = Sequence[tuple[str, str]]
 
 
 def keeps_hostname(snapshot: Snapshot, task: Task) -> bool:
-    """Return whether the bindings of a task, if it has any, determine its default hostname."""
+    """Return whether the bindings of a task, if it has any, determine its default hostname.
+
+    Unlike `keeps_identity`, this includes global services, which would lose the same data.
+    """
     # COMPAT(0.5): its nodes would ignore the hostname, and its managers would drop it.
     if snapshot.level < KEPT_HOSTNAMES.level:
         return False
