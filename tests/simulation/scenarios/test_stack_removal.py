@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from unittest.mock import patch
 
+from cluster.model.label_names import STACK_LABEL
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
@@ -174,3 +175,24 @@ def test_volume_of_a_silent_node_is_a_failure_until_the_node_returns(world: Worl
     wait_until("w1 responds", lambda: shop.m1.get("/hivewire/nodes/w1/volumes"))
     assert "Removed volume shop_data on node w1" in shop.m1.hivewire("stack rm -vf shop")
     assert not shop.volumes()
+
+
+@simulated
+def test_volumes_that_change_during_the_question_are_kept(world: World) -> None:
+    shop = Shop(world)
+    shop.deploy_database(data=None, cache=None)
+
+    def change_and_agree(*_: object, **__: object) -> bool:
+        labels = {STACK_LABEL: "shop"}
+        shop.w1.api.call("POST", "/volumes/create", {"Name": "shop_late", "Labels": labels})
+        mount = {"Type": "volume", "Source": "shop_data", "Target": "/data", "ReadOnly": True}
+        task = {"ContainerSpec": {"Image": "host", "Command": ["true"], "Mounts": [mount]}}
+        spec = {"Name": "reader", "Mode": {"Replicated": {"Replicas": 0}}, "TaskTemplate": task}
+        shop.m1.api.call("POST", "/services/create", spec)
+        return True
+
+    with patch("click.confirm", change_and_agree):
+        failure = shop.answer("stack rm --volumes shop", "", status=1)
+    assert "failed to remove volume shop_data: service reader uses it" in failure
+    assert "failed to remove volume shop_late on node w1: it was not listed" in failure
+    assert shop.volumes() == {"shop_data", "shop_late"}
