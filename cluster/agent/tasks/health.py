@@ -70,7 +70,7 @@ class Probe:
 def probe_of(own: HealthCheck, of_image: HealthCheck, start_period_s: float = 0.0) -> Probe | None:
     """Merge the service's health check with the image's, or return None if there is none.
 
-    `start_period_s` is the minimum start period, unless the service sets its own.
+    `start_period_s` is the minimum start period.
     """
     match own.test or of_image.test:
         case ("CMD", *arguments) if arguments:
@@ -84,7 +84,7 @@ def probe_of(own: HealthCheck, of_image: HealthCheck, start_period_s: float = 0.
         own.interval_s or of_image.interval_s or INTERVAL_S,
         own.timeout_s or of_image.timeout_s or TIMEOUT_S,
         own.retries or of_image.retries or RETRIES,
-        own.start_period_s or max(of_image.start_period_s, start_period_s),
+        max(own.start_period_s or of_image.start_period_s, start_period_s),
         own.start_interval_s or of_image.start_interval_s or START_INTERVAL_S,
     )
 

@@ -177,7 +177,7 @@ def _diagnose(
         return None
     if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
         age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
-    period_s = task.spec.health.start_period_s or default_start_period_s(task.service_labels)
+    period_s = max(task.spec.health.start_period_s, default_start_period_s(task.service_labels))
     is_in_start_period = status.pid > 0 and age_s < period_s
     if status.error and (crash or (age_s > CHANGE_TIMEOUT_S and not is_in_start_period)):
         return Diagnosis(_waiting_kind(status), task, status.error, status.reason)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 DEFAULTS_LABEL = "com.docker.stack.defaults"
 COMPOSE = "compose"
 START_PERIOD_S = 300.0
-"""Compose never stops an unhealthy container, so its files rarely set a start period."""
+"""Compose never stops an unhealthy container, so its files set a short start period, or none."""
 
 
 def has_compose_defaults(labels: Mapping[str, object]) -> bool:
@@ -21,5 +21,5 @@ def has_compose_defaults(labels: Mapping[str, object]) -> bool:
 
 
 def default_start_period_s(labels: Mapping[str, object]) -> float:
-    """Return the minimum start period of a service with these labels that sets none itself."""
+    """Return the minimum start period of a service with these labels."""
     return START_PERIOD_S if has_compose_defaults(labels) else 0.0

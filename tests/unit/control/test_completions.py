@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from cluster.api.admin.volume_moves import _starting  # pyright: ignore[reportPrivateUsage]
 from cluster.control.slots import is_live
+from cluster.model.container import HealthCheck
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import TaskState
-from cluster.state.changes import ReportStatus
+from cluster.state.changes import PutTask, ReportStatus
 from tests.unit.control.found_problems import kinds, world_of
 from tests.unit.control.world import World
 
@@ -157,6 +158,15 @@ def test_failed_check_is_no_error_in_the_start_period(
     status = replace(task.status, state=TaskState.STARTING, error="health check failed", pid=7)
     world.apply([ReportStatus(task.id, task.node, status)])
     assert kinds(world) == expected
+
+
+def test_short_start_period_of_a_compose_service_is_extended() -> None:
+    world = world_of(f"node a\nservice seed {SEED}\ndecide\nat 60")
+    (task,) = world.tasks()
+    spec = replace(task.spec, health=HealthCheck(start_period_s=5.0))
+    status = replace(task.status, state=TaskState.STARTING, error="health check failed", pid=7)
+    world.apply([PutTask(replace(task, spec=spec)), ReportStatus(task.id, task.node, status)])
+    assert kinds(world) == "replica-slow"
 
 
 @pytest.mark.parametrize(("options", "is_awaited"), [(SEED, False), (SERVER, True)])

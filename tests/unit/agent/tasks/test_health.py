@@ -77,8 +77,9 @@ def test_the_reason_is_plain_text_and_keeps_the_end_of_long_output() -> None:
     assert said.endswith("curl: (7) Failed to connect")
 
 
-def test_default_start_period_yields_to_the_service_and_to_a_longer_one_of_the_image() -> None:
-    for own_s, image_s, expected_s in ((0, 0, 300), (0, 10, 300), (0, 900, 900), (5, 900, 5)):
+def test_default_start_period_yields_only_to_a_longer_one() -> None:
+    cases = ((0, 0, 300), (0, 10, 300), (0, 900, 900), (5, 900, 300), (400, 900, 400))
+    for own_s, image_s, expected_s in cases:
         of_image = HealthCheck(("CMD", "check"), start_period_s=image_s)
         probe = probe_of(HealthCheck(start_period_s=own_s), of_image, 300)
         assert probe == Probe(("check",), start_period_s=expected_s)

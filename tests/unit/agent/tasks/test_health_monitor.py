@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import cast
 
 import pytest
+from msgspec import structs
 
 from cluster.agent.tasks.health import Probe
 from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
@@ -56,11 +57,15 @@ class Checked(Bench):
         return None if value is None else decode_untrusted(value).phase
 
 
+@pytest.mark.parametrize("start_period_s", [0.0, 5.0])
 @virtual
-async def test_compose_service_has_five_minutes_to_become_healthy(tmp_path: Path) -> None:
+async def test_compose_service_has_five_minutes_to_become_healthy(
+    tmp_path: Path, start_period_s: float
+) -> None:
     bench = Checked(tmp_path)
     bench.checked.does = FAILS
-    slow = replace(bench.task, service_labels={DEFAULTS_LABEL: COMPOSE})
+    check = structs.replace(CHECK, start_period_s=start_period_s)
+    slow = replace(task(1, health=check), service_labels={DEFAULTS_LABEL: COMPOSE})
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(slow))
