@@ -1,4 +1,4 @@
-"""An unhealthy replica gets no requests and is replaced; `service ps` shows the check's output."""
+"""An unhealthy replica gets no requests, and is replaced unless it has data of its own."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/break":
             open("/tmp/broken", "w").close()
+        if self.path == "/mend" and os.path.exists("/tmp/broken"):
+            os.remove("/tmp/broken")
         failed = os.path.exists("/tmp/failed") and open("/tmp/failed").read().split()
         body = json.dumps([socket.gethostname(), [float(at) for at in failed or ()], time.time()])
         self.send_response(200)
@@ -68,3 +70,38 @@ def test_unhealthy_replica_gets_no_requests_and_is_replaced(docker: Docker, layo
 
     shown = docker("service", "ps", "web", "--no-trunc", "--format={{.Error}}")
     assert "unhealthy container: the database is gone" in shown
+
+
+def test_unhealthy_bound_replica_serves_only_as_a_last_resort(
+    docker: Docker, layout: Layout
+) -> None:
+    docker(
+        "service", "create", "--detach", "--quiet", "--no-resolve-image", "--name=db",
+        "--replicas=2", f"--publish={PORT}:80", f"--health-cmd={CHECK}", "--health-interval=300ms",
+        f"--health-retries={RETRIES}", "--stop-grace-period=1s",
+        "--mount=src=last-resort{{.Task.Slot}},dst=/mnt",
+        "host", "python3", "-I", "-S", "-c", SERVER,
+    )  # fmt: skip
+
+    def get(address: str, path: str = "/") -> str:
+        with urlopen(f"http://{address}:{PORT}{path}", timeout=5) as answer:
+            return json.load(answer)[0]
+
+    def wait_for(hosts: set[str], replicas: str) -> None:
+        def is_reached() -> bool:
+            shown = docker("service", "ls", "--filter=name=db", "--format={{.Replicas}}")
+            found = ({get(it.host_address) for _ in range(4)} for it in layout.nodes)
+            return shown.strip() == replicas and all(it == hosts for it in found)
+
+        wait_until(f"{hosts} respond", is_reached)
+
+    address = layout.nodes[0].host_address
+    wait_until("both replicas respond", lambda: len({get(address) for _ in range(4)}) == 2)
+    both = {get(address) for _ in range(4)}
+    tasks = docker("service", "ps", "--quiet", "db")
+
+    wait_for(both - {get(address, "/break")}, "1/2")
+    get(address, "/break")
+    wait_for(both, "0/2")
+    wait_for({get(address, "/mend")}, "1/2")
+    assert docker("service", "ps", "--quiet", "db") == tasks
