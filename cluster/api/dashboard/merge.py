@@ -18,6 +18,7 @@ from cluster.api.dashboard.rows import (
     TaskRow,
 )
 from cluster.api.dashboard.state import status_of
+from cluster.control.slots import is_impaired, is_serving, should_run
 from cluster.model.assignment import ClusterInfo
 from cluster.model.cluster import FloatingInfo
 from cluster.model.ids import NodeId, ServiceId, TaskId
@@ -25,6 +26,7 @@ from cluster.model.labels import Balance
 from cluster.model.node import node_name
 from cluster.model.problems import Problem
 from cluster.model.service import Endpoint, PublishMode
+from cluster.model.task import Task
 from cluster.state.snapshot import Snapshot
 from dataplane.addressing import gateway_subnet
 from dataplane.driver import port_target, vip_target
@@ -124,8 +126,9 @@ def service_tables(
     balance = found.spec.settings.traffic.balance if found else Balance.ROUND_ROBIN
     zones = {key: it.spec.zone for key, it in snapshot.nodes.items()}
     balancers: dict[str, BalancerRow] = {}
+    expected = _with_last_resort(tasks, snapshot)
     for target in targets_of(found.endpoint if found else None):
-        by_address = _tasks_by_address(target, tasks, snapshot, pool)
+        by_address = _tasks_by_address(target, expected, snapshot, pool)
         is_narrowed = balance is Balance.CLIENT_IP and target.partition("/")[0] not in set(Protocol)
         compared, row = None, None
         for node, report in reports.items():
@@ -146,6 +149,20 @@ def service_tables(
             if task in tasks and tasks[task].node == node
         },
         "expiries": {n: at for n, r in reports.items() if (at := r.certificate_expires_at)},
+    }
+
+
+def _with_last_resort(tasks: Mapping[str, TaskRow], snapshot: Snapshot) -> Mapping[str, TaskRow]:
+    """Count the impaired tasks as serving if no other does, because load balancers use them."""
+    if any(row.is_serving for row in tasks.values()):
+        return tasks
+
+    def is_used(task: Task) -> bool:
+        return is_serving(task) and should_run(task) and is_impaired(task)
+
+    return {
+        key: replace(row, is_serving=is_used(snapshot.tasks[TaskId(key)]))
+        for key, row in tasks.items()
     }
 
 

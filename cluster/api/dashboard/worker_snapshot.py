@@ -29,7 +29,7 @@ from cluster.model.service import (
     TaskSpec,
     VirtualAddress,
 )
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus, is_ended
+from cluster.model.task import UNHEALTHY, Attachment, Reason, Task, TaskState, TaskStatus, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 
@@ -98,7 +98,7 @@ def _task(owner: NodeId, record: EndpointRecord) -> Task:
         slot=int(slot) if slot.isdecimal() and slot != owner else 0,
         node=owner,
         desired_state=TaskState.SHUTDOWN if record.phase is Phase.DRAINING else TaskState.RUNNING,
-        status=TaskStatus(TaskState.RUNNING, is_opening=record.phase is Phase.STARTING),
+        status=_status_in(record.phase),
     )
 
 
@@ -153,3 +153,12 @@ def _spec(tasks: Collection[Task], https: Https | None, traffic: TrafficSettings
         https=https,
         settings=ServiceSettings(traffic),
     )
+
+
+def _status_in(phase: Phase) -> TaskStatus:
+    if phase is Phase.UNHEALTHY:
+        error = "health check failed"
+        return TaskStatus(
+            TaskState.RUNNING, message=UNHEALTHY, error=error, reason=Reason.UNHEALTHY
+        )
+    return TaskStatus(TaskState.RUNNING, is_opening=phase is Phase.STARTING)

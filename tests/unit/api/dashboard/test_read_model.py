@@ -174,6 +174,24 @@ def test_balancers_are_compared_and_foreign_replica_reports_ignored() -> None:
     assert not tables["replicas"]
 
 
+@pytest.mark.parametrize(("other", "used"), [(Phase.SERVING, (3,)), (Phase.UNHEALTHY, (2, 3))])
+def test_unhealthy_replica_is_expected_only_as_a_last_resort(
+    other: Phase, used: tuple[int, ...]
+) -> None:
+    sick = replace(objects.record(2), phase=Phase.UNHEALTHY)
+    records = [("net", objects.B, it) for it in (sick, replace(objects.record(3), phase=other))]
+    snapshot = worker_snapshot(objects.info(), Assignment(), records)
+    rows = task_rows(snapshot.tasks.values(), {}, (), 0)
+    assert (rows[sick.task].state, rows[sick.task].level) == ("unhealthy", "critical")
+
+    backends = [[str(objects.record(it).address) for it in used]]
+    reports = {objects.A: ServiceReport({f"net/{sick.vip}": backends}, {}, [], None)}
+    tables = service_tables(sick.service, rows, reports, snapshot, GATEWAY_POOL)
+    (row,) = tables["balancers"].values()
+    assert isinstance(row, BalancerRow)
+    assert (row.desired, row.missing, row.unexpected) == (len(used), [], [])
+
+
 @pytest.mark.parametrize(("balance", "missing"), [("client-ip", []), ("local", ["web.2"])])
 def test_expected_backends_depend_on_the_balancing_method(balance: str, missing: list[str]) -> None:
     service = replace(SERVICE, spec=with_labels(SERVICE.spec, {"hivewire.balance": balance}))
