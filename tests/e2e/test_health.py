@@ -85,7 +85,7 @@ def test_unhealthy_bound_replica_serves_only_as_a_last_resort(
 
     def get(address: str, path: str = "/") -> str:
         with urlopen(f"http://{address}:{PORT}{path}", timeout=5) as answer:
-            return json.load(answer)[0]
+            return str(json.load(answer)[0])
 
     def wait_for(hosts: set[str], replicas: str) -> None:
         def is_reached() -> bool:

@@ -16,14 +16,26 @@ from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
 from cluster.agent.tasks.pacing import CHECKS_MAX
 from cluster.aio.task_group import TaskGroup
 from cluster.endpoint_records.records import Phase, decode_untrusted
-from cluster.model.container import HealthCheck
+from cluster.model.container import HealthCheck, Mount, MountKind
 from cluster.model.ids import NodeId
+from cluster.model.service import EndpointMode
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState, is_stopping
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.fakes.runtime import MemoryRuntime
 from tests.unit.agent.bench import Bench
-from tests.unit.agent.objects import NET, A, assignment, info, task
+from tests.unit.agent.objects import (
+    NET,
+    A,
+    B,
+    assignment,
+    info,
+    published,
+    record,
+    service,
+    signed,
+    task,
+)
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
@@ -109,6 +121,45 @@ async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
     error = bench.status(bench.task.id).error
     assert error == "task: non-zero exit (143): dockerexec: unhealthy container: no database"
     assert bench.status(bench.task.id).reason is Reason.UNHEALTHY
+
+
+@pytest.mark.parametrize(("level", "phase"), [(2, Phase.NOT_LISTENING), (3, Phase.UNHEALTHY)])
+@virtual
+async def test_unhealthy_replica_is_passed_over_on_all_ports_and_in_dns(
+    tmp_path: Path, level: int, phase: Phase
+) -> None:
+    bench = Checked(tmp_path, B)
+    bench.driver.listening = {("tcp", 80)}  # so that its records have a bitmap while it is healthy
+    ports = (published(8080), replace(published(8443), target_port=443))
+    mounts = (Mount(MountKind.VOLUME, "/data", "data"),)
+    bound = replace(bench.task, spec=replace(bench.task.spec, mounts=mounts))
+    told = assignment(bound, services=(service(EndpointMode.DNSRR, *ports),))
+    other = replace(record(2), mode=EndpointMode.DNSRR, vip=None)
+
+    def resolve(name: str) -> set[str]:
+        (found,) = (it for it in bench.driver.plan.networks[0].names if it.name == name)
+        return set(map(str, found.addresses))
+
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(replace(info(), level=level))
+        task_manager.set_assignment(told)
+        await asyncio.sleep(7)
+        bench.checked.does = FAILS
+        await asyncio.sleep(60)
+        assert bench.phase() is phase
+        assert not decode_untrusted(bench.ether.said_by(A, NET)[bound.id]).open_ports
+        assert not list(task_manager.network.faults())
+        assert resolve("web") == {"10.0.1.11"}
+
+        bench.ether.say(B, NET, task(2).id, signed(B, other))
+        await asyncio.sleep(1)
+        assert resolve("web") == {"10.0.1.12"}
+        assert resolve("tasks.web") == {"10.0.1.11", "10.0.1.12"}
+
+        bench.checked.does = PASSES
+        await asyncio.sleep(11)
+        assert bench.phase() is Phase.SERVING
+        assert resolve("web") == {"10.0.1.11", "10.0.1.12"}
 
 
 @virtual

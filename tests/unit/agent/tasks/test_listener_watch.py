@@ -19,11 +19,10 @@ from cluster.endpoint_records.records import (
     INGRESS_SCOPE,
     Phase,
     RecordPort,
-    decode_untrusted,
     encode,
 )
 from cluster.model.assignment import Assignment
-from cluster.model.container import ContainerOptions, Mount, MountKind
+from cluster.model.container import ContainerOptions
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.service import EndpointMode
 from cluster.model.task import Task, TaskState
@@ -33,7 +32,6 @@ from tests.unit.agent.bench import Bench, phase_of
 from tests.unit.agent.objects import (
     NET,
     ONE,
-    A,
     B,
     allocation,
     assignment,
@@ -47,7 +45,6 @@ from tests.unit.agent.objects import (
     task,
 )
 from tests.unit.agent.several_nodes import backends
-from tests.unit.agent.tasks.test_health_monitor import FAILS, PASSES, Checked
 from tests.unit.virtual_time import virtual
 
 HTTP, HTTPS, ADMIN = ("tcp", 80), ("tcp", 443), ("tcp", 9000)
@@ -243,40 +240,3 @@ async def test_idle_tasks_are_listed_once_a_minute(tmp_path: Path, listening: se
         assert call.call_count <= 20
         assert sum(not it for each in call.call_args_list for it in each.args[0].values()) == count
         assert len(bench.reports) == reports
-
-
-@pytest.mark.parametrize(("level", "phase"), [(2, Phase.NOT_LISTENING), (3, Phase.UNHEALTHY)])
-@virtual
-async def test_unhealthy_replica_is_passed_over_on_all_ports_and_in_dns(
-    tmp_path: Path, level: int, phase: Phase
-) -> None:
-    bench = Checked(tmp_path, B)
-    bench.driver.listening = {HTTP}  # so that its records have a bitmap while it is healthy
-    ports = (published(8080), replace(published(8443), target_port=443))
-    mounts = (Mount(MountKind.VOLUME, "/data", "data"),)
-    bound = replace(bench.task, spec=replace(bench.task.spec, mounts=mounts))
-    told = assignment(bound, services=(service(EndpointMode.DNSRR, *ports),))
-    other = replace(record(2), mode=EndpointMode.DNSRR, vip=None)
-
-    def resolve(name: str) -> set[str]:
-        (found,) = (it for it in bench.driver.plan.networks[0].names if it.name == name)
-        return set(map(str, found.addresses))
-
-    async with running(bench, told) as task_manager:
-        task_manager.set_cluster_info(replace(info(), level=level))
-        bench.checked.does = FAILS
-        await asyncio.sleep(60)
-        assert bench.phase() is phase
-        assert not decode_untrusted(bench.ether.said_by(A, NET)[bound.id]).open_ports
-        assert not list(task_manager.network.faults())
-        assert resolve("web") == {"10.0.1.11"}
-
-        bench.ether.say(B, NET, task(2).id, signed(B, other))
-        await asyncio.sleep(1)
-        assert resolve("web") == {"10.0.1.12"}
-        assert resolve("tasks.web") == {"10.0.1.11", "10.0.1.12"}
-
-        bench.checked.does = PASSES
-        await asyncio.sleep(11)
-        assert bench.phase() is Phase.SERVING
-        assert resolve("web") == {"10.0.1.11", "10.0.1.12"}
