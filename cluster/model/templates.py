@@ -1,8 +1,9 @@
 """Expands the subset of Go templates that Docker Swarm supports in service specs (pure).
 
 Examples are `{{.Node.Hostname}}`, `{{.Service.Labels.zone}}` and `{{index .Service.Labels
-"com.example.zone"}}`. Conditions, loops and pipelines are not supported, and are rejected when the
-service is created.
+"com.example.zone"}}`. Conditions, loops and pipelines are not supported. In the value of an
+environment variable they are text, because many programs are configured with templates of their
+own. Anywhere else, they are rejected when the service is created.
 
 Invariant: parsing takes linear time, because workers can submit templates.
 
@@ -141,8 +142,32 @@ def expand(text: str, values: Mapping[str, Value], functions: Functions | None =
         InvalidArgumentError: If a placeholder is unterminated or refers to an unknown field.
         UnimplementedError: If a placeholder uses unsupported syntax or an unsupported function.
     """
+    return _expand(text, values, functions or {}, keeps_text=False)
+
+
+def expand_variable(text: str, values: Mapping[str, Value]) -> str:
+    """Return the value of an environment variable with its supported placeholders replaced.
+
+    Any other `{{` is text, up to the next `}}`.
+    """
+    return _expand(text, values, {}, keeps_text=True)
+
+
+def has_literal_braces(text: str) -> bool:
+    """Return whether `expand_variable` takes some `{{` in a variable's value for text."""
+    try:
+        expand(text, _EXAMPLE)
+    except (InvalidArgumentError, UnimplementedError):
+        return True
+    return False
+
+
+def _expand(
+    text: str, values: Mapping[str, Value], functions: Functions, *, keeps_text: bool
+) -> str:
     parts: list[str] = []
-    position, trims_next = 0, False
+    position = 0
+    trims_next = False
     while True:
         start = text.find("{{", position)
         literal = text[position:] if start < 0 else text[position:start]
@@ -151,16 +176,32 @@ def expand(text: str, values: Mapping[str, Value], functions: Functions | None =
         if start < 0:
             return "".join((*parts, literal))
         end = text.find("}}", start + 2)
+        if end < 0 and keeps_text:
+            return "".join((*parts, literal, text[start:]))
         if end < 0:
             raise InvalidArgumentError("unterminated template placeholder: missing }}")
-        action = text[start + 2 : end]
-        trims_next = action.endswith("-") and action[-2:-1].isspace()
-        if trims_next:
-            action = action[:-1]
-        if action.startswith("-") and action[1:2].isspace():
-            literal, action = literal.rstrip(), action[1:]
-        parts += (literal, _fill(action.strip(), values, functions or {}))
         position = end + 2
+        expression, trims_previous, trims_next = _without_trim_markers(text[start + 2 : end])
+        try:
+            value = _fill(expression, values, functions)
+        except (InvalidArgumentError, UnimplementedError):
+            if not keeps_text:
+                raise
+            parts += (literal, text[start:position])
+            trims_next = False
+        else:
+            parts += (literal.rstrip() if trims_previous else literal, value)
+
+
+def _without_trim_markers(action: str) -> tuple[str, bool, bool]:
+    """Return a placeholder's expression, and whether it trims the space before and after it."""
+    trims_next = action.endswith("-") and action[-2:-1].isspace()
+    if trims_next:
+        action = action[:-1]
+    trims_previous = action.startswith("-") and action[1:2].isspace()
+    if trims_previous:
+        action = action[1:]
+    return action.strip(), trims_previous, trims_next
 
 
 def _fill(expression: str, values: Mapping[str, Value], functions: Functions) -> str:

@@ -22,6 +22,7 @@ from cluster.compose.tree import ComposeError
 from cluster.model.container import ENGINE_SOCKETS
 from cluster.model.errors import ClusterError
 from cluster.model.network import ENCRYPTED_OPTION
+from cluster.model.templates import has_literal_braces
 from cluster.swarm_import.service import extra_hosts, user_labels
 from cluster.swarm_import.source import SourceSwarm, attachments, is_overlay, supported
 from cluster.swarm_import.stack_file import NO_NETWORK, StackFile
@@ -96,6 +97,7 @@ def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterato
         if not is_overlay(network) and (name := network.text("Name")) not in NODE_NETWORKS:
             reason = f"network {name} is not imported: use an overlay network, or `host`"
             yield ImportNote(subject, reason, is_blocking=True)
+    yield from (ImportNote(subject, it, is_blocking=True) for it in _lost_templates(old))
     try:
         new = Fields(translate(load([_FILE], {}, read), stack, read).services[0])
     except ComposeError as error:
@@ -115,6 +117,14 @@ def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterato
             )
         except ClusterError as error:
             yield ImportNote(subject, str(error), is_blocking=True)
+
+
+def _lost_templates(spec: Fields) -> Iterator[str]:
+    """Name the variables with a placeholder that Swarm expands, and hivewire takes for text."""
+    for line in spec.fields("TaskTemplate").fields("ContainerSpec").texts("Env"):
+        name, _, value = line.partition("=")
+        if has_literal_braces(value):
+            yield f"variable {name} has an unsupported template, which would not be expanded"
 
 
 def _cautions(spec: Fields) -> Iterator[str]:

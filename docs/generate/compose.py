@@ -55,6 +55,8 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **A variable without a value** always takes the value of its project, also in a mapping of an
   included file and at the very end of an env file, where Compose misses it. If there is no value,
   the image's `ENV` applies, because a service spec cannot remove a variable.
+- **Swarm's placeholders in a variable**, such as `{{.Task.Slot}}` or `{{/* a comment */}}`, are
+  expanded. Any other `{{` is text up to the next `}}`, and is rejected in a hostname or mount.
 - **A variable or build argument without a name**, as in `=x`, is left out, because no program
   could read it.
 - **A variable, label or option whose name starts with `x-`** is kept. In a mapping, Compose takes

@@ -12,7 +12,7 @@ from cluster.model.generic_resources import environment
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
-from cluster.model.templates import Value, expand, values_of
+from cluster.model.templates import Value, expand, expand_variable, values_of
 from cluster.model.volume import is_node_bound, local_mounts, slot_key
 from cluster.runtime.base import RunSpec
 from dataplane.dns.upstreams import TIMEOUT_S_MAX, UpstreamOptions, upstream_options
@@ -127,7 +127,7 @@ def _filled(spec: TaskSpec, values: Mapping[str, Value]) -> TaskSpec:
     return replace(
         spec,
         hostname=fill(spec.hostname),
-        environment=fill_values(spec.environment),
+        environment=tuple((name, expand_variable(text, values)) for name, text in spec.environment),
         mounts=tuple(
             msgspec.structs.replace(
                 mount,

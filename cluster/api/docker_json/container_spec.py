@@ -68,7 +68,7 @@ def read_container_spec(container: Fields, *, has_templates: bool = True) -> Tas
         image=image,
         entry_point=container.texts("Command"),
         command=_arguments(container, image),
-        environment=_environment(container, has_templates=has_templates),
+        environment=_environment(container),
         working_directory=_working_directory(container),
         hostname=_hostname(container, has_templates=has_templates),
         user=container.text("User"),
@@ -125,14 +125,12 @@ def _stop_signal(container: Fields) -> str:
     return name and signal_name(name)
 
 
-def _environment(container: Fields, *, has_templates: bool) -> tuple[tuple[str, str], ...]:
+def _environment(container: Fields) -> tuple[tuple[str, str], ...]:
     variables: dict[str, str] = {}
     for line in container.texts("Env"):
         name, _, value = line.partition("=")
         if not name:
             raise InvalidArgumentError(f"{container.path('Env')}: {line!r} has no variable name")
-        if has_templates:
-            check(container.path("Env"), value)
         variables[name] = value
     return tuple(variables.items())
 

@@ -13,7 +13,6 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
-from cluster.model.templates import expand
 from cluster.stack import progress
 from cluster.stack.prediction import missing_source_error
 from cluster.state.changes import PutService
@@ -327,18 +326,16 @@ configs: {{{fits}c: {{content: c}}, {fits}-c: {{content: c}}}}
     assert policy == AccessPolicy((specs[f"{fits}-One"].name, specs[fits].name), ())
 
 
-async def test_braces_in_a_variable_can_be_escaped_as_the_error_says(
+async def test_braces_are_text_in_a_variable_but_not_in_a_hostname_or_mount(
     shell: Shell, here: Path
 ) -> None:
-    text, escape = (
-        "services: {a: {image: host, command: a, environment: ['A=%s .X }}']}}",
-        '{{"{{"}}',
-    )
-    (here / "compose.yaml").write_text(text % "{{")
-    assert escape in await shell.run("stack", "deploy", "--detach", code=1)
-    (here / "compose.yaml").write_text(text % escape)
+    text = "services: {a: {image: host, command: a, %s}}"
+    for keys in ("hostname: '{{.X}}'", "tmpfs: ['/{{.X}}']"):
+        (here / "compose.yaml").write_text(text % keys)
+        assert "{{.X}} is not supported" in await shell.run("stack", "deploy", "--detach", code=1)
+    (here / "compose.yaml").write_text(text % "environment: ['A={{range .}}{{.X}}{{end}}']")
     await shell.run("stack", "deploy", "--detach")
-    assert expand(f"{escape} .X }}}}", {}) == "{{ .X }}"
+    assert "A={{range .}}{{.X}}{{end}}" in await shell.run("service", "inspect", "myshop_a")
 
 
 def test_missing_time_zone_file_is_not_taken_for_data() -> None:

@@ -2,15 +2,32 @@
 
 from __future__ import annotations
 
+import subprocess
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cache
+from typing import Any
+
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster.model.errors import ClusterError
+from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
+from cluster.model.errors import ClusterError, FailedPreconditionError
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.service import TaskSpec
+from cluster.model.protocol_level import check_features
+from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task
-from cluster.model.templates import check, expand, values_of
+from cluster.model.templates import (
+    Value,
+    check,
+    expand,
+    expand_variable,
+    has_literal_braces,
+    values_of,
+)
+from cluster.state.changes import PutService
+from tests.support.previous_release import CHECKOUT, release_commit
 
 TASK = Task(
     TaskId("t1"),
@@ -63,6 +80,8 @@ def test_expand_finishes_on_a_megabyte_of_hostile_input() -> None:
     """A quadratic parser needs hours for either text."""
     with pytest.raises(ClusterError, match="unterminated"):
         expand("{{" * 500_000, {})
+    for text in ("{{" * 500_000, "{{" * 500_000 + "}}", "{{x}}" * 20_000):
+        assert expand_variable(text, {}) == text
     spaces = " " * 1_000_000
     assert expand(spaces + "x{{/**/}}", {}) == spaces + "x"
 
@@ -75,3 +94,65 @@ def test_expand_succeeds_whenever_check_does(tokens: list[str]) -> None:
     except ClusterError:
         return
     expand(text, values_of(TASK, "node", "x86_64"))
+
+
+@pytest.mark.parametrize(
+    ("value", "seen"),
+    [
+        ("{{range .}}{{.Message}}{{end}}", "{{range .}}{{.Message}}{{end}}"),
+        ("a {{- .Title -}} b {{", "a {{- .Title -}} b {{"),
+        ("{{ created_year }}/{{.Task.Slot}}", "{{ created_year }}/3"),
+        ('{{secret "x"}} {{- .Task.Slot -}} {{.Task}}', '{{secret "x"}}3{{.Task}}'),
+        ('{{"{{"}}.Task.Slot}}', "{{.Task.Slot}}"),
+    ],
+)
+def test_unsupported_placeholder_in_a_variable_reaches_the_task(value: str, seen: str) -> None:
+    task = replace(TASK, spec=TaskSpec("x", environment=(("A", value),)))
+    assert dict(build_run_spec(task, NodeFacts()).environment)["A"] == seen
+
+
+@cache
+def expansion_of_release_0_5() -> Callable[[str, Mapping[str, Value]], str]:
+    path = f"{release_commit(release='0.5.0')}:cluster/model/templates.py"
+    module: dict[str, Any] = {}
+    exec(subprocess.check_output(["git", "-C", str(CHECKOUT), "show", path]), module)  # noqa: S102
+    function: Callable[[str, Mapping[str, Value]], str] = module["expand"]
+    return function
+
+
+EXPRESSIONS = [
+    ".Task.Slot", ".Service.Labels.zone", 'index .Service.Labels "zone"', '"{{"', "/* {{ */",
+    ".Task.Place", "end", 'env "A"', "",
+]  # fmt: skip
+PLACEHOLDERS = st.tuples(
+    st.sampled_from(["{{", "{{ ", "{{- ", "{{-"]),
+    st.sampled_from(EXPRESSIONS),
+    st.sampled_from(["}}", " }}", " -}}", "-}}"]),
+).map("".join)
+VALUES = st.lists(PLACEHOLDERS | st.sampled_from(["{{", "}}", "{", "}", " ", "a"])).map("".join)
+
+
+@settings(max_examples=500, deadline=None)
+@given(VALUES)
+def test_variable_keeps_the_meaning_that_it_has_in_release_0_5(value: str) -> None:
+    values = values_of(TASK, "node", "x86_64")
+    expanded = expand_variable(value, values)
+    try:
+        expected = expansion_of_release_0_5()(value, values)
+    except ClusterError:
+        assert has_literal_braces(value)
+        assert "{{" in expanded
+    else:
+        assert not has_literal_braces(value)
+        assert expanded == expand(value, values) == expected
+
+
+def test_literal_braces_wait_until_no_node_would_reject_them() -> None:
+    def change(value: str) -> PutService:
+        spec = ServiceSpec("web", TaskSpec("x", environment=(("A", value),)))
+        return PutService(Service(ServiceId("s1"), spec))
+
+    check_features([change("{{.Task.Slot}}")], 2)
+    check_features([change("{{.Message}}")], 3)
+    with pytest.raises(FailedPreconditionError, match="finish the upgrade"):
+        check_features([change("{{.Message}}")], 2)
