@@ -11,9 +11,10 @@ from collections.abc import Iterator, Mapping
 from cluster.compose.dependencies import PRE_START_KEYS
 from cluster.compose.fields import texts
 from cluster.compose.mounts import (
-    IGNORED_OPTIONS,
+    ignored_options,
     is_docker_socket,
     is_external,
+    is_writable,
     read_tmpfs,
 )
 from cluster.compose.project import SECTIONS, Project
@@ -115,6 +116,9 @@ ADVICE: Mapping[str, str] = {
 Each hint explains why the key has no effect, or what to use instead.
 """
 _UNSUPPORTED = "is not supported and is ignored"
+_WRITABLE = "is unknown and is ignored, so the mount is writable"
+_OTHER_HOSTS_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
+"""Mount options for SELinux relabeling, and for file caching in Docker Desktop."""
 _NO_NEW_PRIVILEGES = ("no-new-privileges", "no-new-privileges:true", "no-new-privileges:false")
 
 _Note = tuple[str, str]
@@ -189,6 +193,6 @@ def _values(service: YamlNode) -> Iterator[_Note]:
     for item in service.at("volumes").items():
         if is_docker_socket(item) and is_written_for_compose(service):
             yield "the Docker socket", _ONE_NODE
-        options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
-        ignored = (it for it in options.split(",") if it in IGNORED_OPTIONS)
-        yield from ((f"volumes option {option}", _UNSUPPORTED) for option in ignored)
+        for option in ignored_options(item):
+            may_mean_read_only = option not in _OTHER_HOSTS_OPTIONS and is_writable(item)
+            yield f"volumes option {option}", _WRITABLE if may_mean_read_only else _UNSUPPORTED

@@ -14,11 +14,7 @@ from cluster.model.label_names import STACK_LABEL
 
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
-IGNORED_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
-"""Options in `SOURCE:TARGET:OPTIONS` volume entries that are accepted but have no effect.
-
-They control SELinux relabeling, or file caching in Docker Desktop for macOS.
-"""
+_APPLIED_OPTIONS = ("ro", "rw", "nocopy", *_PROPAGATIONS)
 
 
 def read_mounts(
@@ -87,6 +83,20 @@ def is_docker_socket(item: YamlNode) -> bool:
     return _parsed(item).get("Source") in ENGINE_SOCKETS
 
 
+def ignored_options(item: YamlNode) -> list[str]:
+    """Return the options of a `SOURCE:TARGET:OPTIONS` entry that have no effect.
+
+    Some control SELinux or Docker Desktop, such as `z`. Compose also ignores the unknown ones.
+    """
+    options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
+    return [it for it in options.split(",") if it and it not in _APPLIED_OPTIONS]
+
+
+def is_writable(item: YamlNode) -> bool:
+    """Return whether an entry of `volumes` is not read-only."""
+    return not _parsed(item).get("ReadOnly")
+
+
 def _parsed(item: YamlNode) -> Json:
     return _long(item) if isinstance(item.value, dict) else _short(item)
 
@@ -132,11 +142,6 @@ def _short(node: YamlNode) -> Json:
             mount["VolumeOptions"] = {"NoCopy": True}
         elif option in _PROPAGATIONS:
             mount["BindOptions"] = {"Propagation": option}
-        elif option not in IGNORED_OPTIONS:
-            raise node.error(
-                f"invalid mount option {option!r}: expected ro, rw, nocopy or a propagation mode "
-                "such as rslave"
-            )
     return mount
 
 

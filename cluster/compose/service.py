@@ -387,7 +387,8 @@ def _network_mode(node: YamlNode) -> str:
     if mode.text() not in NODE_NETWORKS:
         raise mode.error(
             f"invalid network_mode {mode.text()!r}: expected host, none or bridge. Services cannot "
-            "share a network namespace: use `networks`, and connect to the other service's name"
+            "share a network namespace, so one cannot use the routes of another, such as a VPN "
+            "client. If it only connects to the other service, use `networks` and that name"
         )
     if node.at("networks").value:
         raise mode.error("network_mode cannot be combined with `networks`")

@@ -19,6 +19,7 @@ from cluster.compose.dependencies import (
 )
 from cluster.compose.environment import service_environment
 from cluster.compose.fields import Json, file_name, labels, local_path, non_empty, service_name
+from cluster.compose.fixed_addresses import check_fixed_addresses
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
 from cluster.compose.merge import as_mapping
@@ -124,6 +125,8 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
     pre_start = _pre_start_steps(project, name, read, problems, definitions["service"])
     _add_secrets(stack, project, read, problems)
     _add_configs(stack, project, read, problems)
+    problems.check()
+    check_fixed_addresses(project.services, problems)  # it relies on valid services
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)

@@ -66,8 +66,8 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **The stack's name** keeps its capital letters, and defaults to the name of the working directory
   instead of the first file's, because another name would select other volumes. Parent directories
   are not searched for a Compose file, so that no other stack is deployed by accident.
-- **Likely mistakes are rejected:** an unknown mount option, an empty mount `target`, bind `source`
-  or `file`, a bind source such as `~user/data`, and `!!binary`.
+- **Likely mistakes are rejected:** an empty mount `target`, bind `source` or `file`, a bind source
+  such as `~user/data`, and `!!binary`.
 """
 _TOP_LEVEL = ("name", "include", "version", *SECTIONS)
 _SECTIONS: Mapping[str, str] = {
@@ -125,7 +125,10 @@ _NOTES: Mapping[str, str] = {
     "services.*.logging.options": "See [Logs](../guides/logs.md#options).",
     "services.*.mem_limit": "`deploy.resources` takes precedence.",
     "services.*.mem_reservation": "`deploy.resources` takes precedence.",
-    "services.*.network_mode": "`host`, `none` or `bridge`.",
+    "services.*.network_mode": (
+        "`host`, `none` or `bridge`. A service cannot use the addresses and routes of another one, "
+        "such as a VPN client."
+    ),
     "services.*.oom_score_adj": _IMAGES_ONLY,
     "services.*.pids_limit": "`deploy.resources` takes precedence.",
     "services.*.ports.host_ip": (
@@ -150,8 +153,8 @@ _NOTES: Mapping[str, str] = {
     ),
     "services.*.ulimits": _IMAGES_ONLY,
     "services.*.volumes": (
-        "See [relative mounts](../guides/compose.md#relative-mounts). The SELinux and consistency "
-        "options, such as `:z`, are ignored."
+        "See [relative mounts](../guides/compose.md#relative-mounts). Unknown options are ignored, "
+        "and so are those for SELinux and consistency, such as `:z`."
     ),
     "services.*.volumes_from": (
         "A service's `volumes`, which must all have a source, and cover its image's `VOLUME` paths."

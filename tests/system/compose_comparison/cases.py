@@ -363,6 +363,7 @@ EXAMPLES = (
     ),
     example(files={OVERRIDE: "# empty"}),
     example("environment: [A]", files={".env": "=====\nA=1\n"}),
+    example("volumes: ['/a:/a:r0']"),
     example("environment: ['=x']", "build: {args: ['=x']}"),
     example("env_file: e", files={"e": "A=\u2028'a'\u2028\nB=\x1cb\x1c\nexport =c\n"}),
     example("x-a: {volumes: [[a]]}", "depends_on: [x-b]", top=service("x-b")),
@@ -377,7 +378,6 @@ DELIBERATE: Mapping[str, Case] = {
     "hivewire None": overridden("labels: [A=1]", "labels: {A: !reset null}"),
     "hivewire ['x-a=1']": example("environment: {x-a: 1}"),
     "service Shop_a": example(top="name: Shop"),
-    "invalid mount option 'r0'": example("volumes: ['/a:/a:r0']"),
     "!!binary is not supported": example("user: !!binary YQ=="),
 }
 """Differences that the Compose reference lists, each by a part of our own result."""

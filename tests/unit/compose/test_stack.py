@@ -298,3 +298,30 @@ def test_network_mode_replaces_the_default_network(mode: str) -> None:
 def test_network_mode_is_rejected_if_it_cannot_take_effect(keys: str) -> None:
     (problem,) = problems(f"{{services: {{a: {{image: a, {keys}}}}}, networks: {{b: {{}}}}}}")
     assert "network_mode" in problem
+
+
+@pytest.mark.parametrize(
+    ("options", "note"),
+    [
+        ("roz", "volumes option roz (a) is unknown and is ignored, so the mount is writable"),
+        ("ro,x", "volumes option x (a) is not supported and is ignored"),
+        ("z", "volumes option z (a) is not supported and is ignored"),
+    ],
+)
+def test_unknown_mount_option_gets_a_note(options: str, note: str) -> None:
+    assert deploy(f"services: {{a: {{image: x, volumes: ['/a:/a:{options}']}}}}").notes == [note]
+
+
+@pytest.mark.parametrize(
+    "use", ["dns: 10.9.0.5", "dns: ['fd00:0::5']", "extra_hosts: ['a:10.9.0.5']"]
+)
+def test_use_of_an_ignored_fixed_address_is_rejected(use: str) -> None:
+    text = """
+services:
+  unbound: {image: x, networks: {n: {ipv4_address: 10.9.0.5, ipv6_address: 'fd00::5'}}}
+  mail: {image: x, networks: [n], %s}
+networks: {n: }
+"""
+    (problem,) = problems(text % use)
+    assert "would not reach unbound" in problem
+    deploy(text % use.replace("5", "6"))
