@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from posixpath import normpath
 
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
@@ -17,6 +17,20 @@ from cluster.stack.images.resolver import NODE_TIMEOUT_S
 from cluster.stack.images.selection import ImageChoice
 from cluster.stack.stages import Step
 from cluster.terminal.output import echo
+
+_SYSTEM_DIRECTORIES = (
+    "/boot/", "/dev/", "/lib/", "/lib64/", "/proc/", "/sys/", "/usr/lib/", "/usr/src/",
+    "/run/dbus/", "/run/udev/", "/var/run/dbus/",
+)  # fmt: skip
+"""The host's own files. They are no service's data, so a volume cannot stand in for them."""
+_SYSTEM_PATH_REMEDY = (
+    "It belongs to the operating system, and Docker would mount an empty directory. Remove this "
+    "mount or, if the service needs it, add a constraint for nodes that have it"
+)
+_SILENT_REMEDY = (
+    "No node that answered has it, but {} did not answer and may have the data. Deploy again once "
+    "`hivewire doctor` finds no problem there. For new data, use a named volume"
+)
 
 
 def run_trial(daemon: Client, stack: str, steps: Sequence[Step]) -> list[JsonObject]:
@@ -80,21 +94,44 @@ def _missing_sources(daemon: Client, result: JsonObject) -> Iterator[str]:
     bounded = daemon.with_timeout(NODE_TIMEOUT_S)
     nodes = result.fields("Nodes") if needed else {}
     lacking: dict[str, list[str]] = {}
+    silent: list[str] = []
     for node, name in nodes.items():
-        with suppress(CliError):  # a node that does not answer may still have the paths
-            path = f"/hivewire/nodes/{segment(node)}/hivewire/missing-paths"
+        path = f"/hivewire/nodes/{segment(node)}/hivewire/missing-paths"
+        try:
             missing = bounded.post(path, body={"Paths": needed}).texts("Paths")
-            for source in set(needed).intersection(missing):
-                lacking.setdefault(source, []).append(str(name))
+        except CliError:
+            silent.append(str(name))
+            continue
+        for source in set(needed).intersection(missing):
+            lacking.setdefault(source, []).append(str(name))
     for source, names in sorted(lacking.items()):
-        yield missing_source_error(source, names, len(nodes))
+        yield missing_source_error(source, names, len(nodes), silent)
 
 
-def missing_source_error(source: str, lacking: Sequence[str], eligible_count: int) -> str:
-    """Return the error and the remedy for a bind source that some of the eligible nodes lack."""
+def missing_source_error(
+    source: str, lacking: Sequence[str], eligible_count: int, silent: Sequence[str] = ()
+) -> str:
+    """Return the error and the remedy for a bind source that some of the eligible nodes lack.
+
+    Args:
+        source: The path on the nodes.
+        lacking: The names of the nodes that do not have it.
+        eligible_count: The number of nodes on which the service could run.
+        silent: The names of those that did not answer. They may have the path, and data in it.
+    """
     is_on_no_node = len(lacking) == eligible_count
-    scope = "on any eligible node" if is_on_no_node else "on some nodes"
-    error = f"bind source path does not exist {scope} ({', '.join(sorted(lacking))}): {source}"
+    is_on_some_node = len(lacking) + len(silent) < eligible_count
     reason = missing_source_reason(source)
-    may_create = is_on_no_node and reason is Reason.BIND_SOURCE
-    return f"{error}\n  {NEW_SOURCE_REMEDY if may_create else REMEDIES[reason]}"
+    if reason is not Reason.BIND_SOURCE:
+        remedy = REMEDIES[reason]
+    elif f"{normpath(source)}/".startswith(_SYSTEM_DIRECTORIES):
+        remedy = _SYSTEM_PATH_REMEDY
+    elif is_on_some_node:
+        remedy = REMEDIES[reason]
+    elif silent:
+        remedy = _SILENT_REMEDY.format(", ".join(sorted(silent)))
+    else:
+        remedy = NEW_SOURCE_REMEDY
+    scope = "on any eligible node" if is_on_no_node else "on some nodes"
+    names = ", ".join(sorted(lacking))
+    return f"bind source path does not exist {scope} ({names}): {source}\n  {remedy}"

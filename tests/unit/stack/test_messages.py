@@ -77,3 +77,15 @@ def test_missing_source_is_to_be_created_only_if_no_node_may_have_it(
     error = missing_source_error("/srv/a", ["m1", "w1"], len(nodes))
     assert "m1, w1" in error
     assert remedy in error
+
+
+def test_missing_source_names_the_silent_node_unless_another_one_has_it() -> None:
+    assert "w2 did not answer" in missing_source_error("/srv/a", ["m1", "w1"], 3, ["w2"])
+    assert "the node that has the data" in missing_source_error("/srv/a", ["m1"], 3, ["w2"])
+
+
+@pytest.mark.parametrize(("source", "is_system"), [("/lib/modules", True), ("/library", False)])
+def test_missing_system_path_is_not_taken_for_data(source: str, *, is_system: bool) -> None:
+    error = missing_source_error(source, ["m1"], 1)
+    assert ("Remove this mount" in error) is is_system
+    assert ("named volume" in error) is not is_system
