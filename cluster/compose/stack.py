@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import posixpath
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from typing import cast
@@ -19,6 +19,7 @@ from cluster.compose.dependencies import (
 )
 from cluster.compose.environment import service_environment
 from cluster.compose.fields import Json, file_name, labels, local_path, non_empty, service_name
+from cluster.compose.file_modes import FileMode, FileModes
 from cluster.compose.fixed_addresses import check_fixed_addresses
 from cluster.compose.ignored import ignored_key_notes
 from cluster.compose.jobs import with_jobs_as_services
@@ -94,15 +95,23 @@ class Stack:
     """The path of each secret's file, by secret name, in a form that all checkouts share."""
     missing_secrets: list[MissingSecret] = field(default_factory=list[MissingSecret])
     """The secrets that are not in `secrets`, because their files do not exist."""
+    file_modes: FileModes = field(default_factory=dict[tuple[str, str], FileMode | None])
+    """The modes of the files of secrets and configs. The services' specs do not have them yet."""
 
 
-def translate(project: Project, name: str, read: ReadFile) -> Stack:
+def translate(
+    project: Project,
+    name: str,
+    read: ReadFile,
+    mode_of: Callable[[str], FileMode | None] = lambda _: FileMode(),
+) -> Stack:
     """Translate a Compose project into the requests that deploy it.
 
     Args:
         project: The loaded project.
         name: Name of the stack, which prefixes the names of its objects.
         read: Reads environment files and the files of secrets and configs.
+        mode_of: Returns the owner and mode of the file at a path, or None if it is missing.
 
     Raises:
         ComposeError: With all problems that were found.
@@ -141,6 +150,7 @@ def translate(project: Project, name: str, read: ReadFile) -> Stack:
         dependencies=dependencies,
         pre_start=pre_start,
         unset_variables=tuple(problems.warnings),
+        file_modes={key: mode_of(path) for key, path in _file_paths(stack, project)},
     )
 
 
@@ -151,6 +161,21 @@ def _with_container_name(spec: Json, node: YamlNode) -> Json:
     if not name or is_job:
         return spec
     return {**spec, "Labels": {**cast("Json", spec["Labels"]), CONTAINER_NAME_LABEL: name}}
+
+
+def _file_paths(stack: Stack, project: Project) -> Iterator[tuple[tuple[str, str], str]]:
+    """Yield the kind and name of each secret and config that has a `file`, and the file's path."""
+    for kind, nodes in (("secret", project.secrets), ("config", project.configs)):
+        for key, node in nodes.items():
+            name = _object_name(key, node, stack.name)
+            if name in stack.definitions[kind] and node.has("file"):
+                variables = project.secret_variables.get(key, project.variables)
+                yield (kind, name), local_path(node.at("file"), variables)
+
+
+def _object_name(key: str, node: YamlNode, stack: str) -> str:
+    """Return the name in the cluster of a secret or config that the stack creates."""
+    return node.at("name").text() or file_name(stack, key)
 
 
 def _add_secrets(stack: Stack, project: Project, read: ReadFile, problems: Problems) -> None:
@@ -363,7 +388,7 @@ def read_file_object(
     options = {name: value.text() for name, value in node.at("driver_opts").entries().items()}
     data = b"" if driver else _content(node, variables, read)
     return {
-        "Name": node.at("name").text() or file_name(stack, key),
+        "Name": _object_name(key, node, stack),
         "Labels": {**labels(node.at("labels")), STACK_LABEL: stack},
         "Data": base64.b64encode(data).decode(),
         **non_empty(

@@ -15,7 +15,7 @@ from cluster.compose.project import Project, load, refers_to_name
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import Location, Problem, Problems, YamlNode
 from cluster.stack.inputs import DeployOptions
-from cluster.stack.project_files import link_error, read_project_file
+from cluster.stack.project_files import file_mode, link_error, read_project_file
 from cluster.stack.report import compose_errors, relative_location
 from cluster.terminal.output import echo
 
@@ -41,7 +41,8 @@ def load_stack(options: DeployOptions) -> tuple[Project, Stack]:
             raise CliError(
                 f"invalid stack name {project.name!r}: expected up to 40 letters, digits, - and _"
             )
-        stack = translate(project, project.name, partial(read_project_file, project.directory, ()))
+        read = partial(read_project_file, project.directory, ())
+        stack = translate(project, project.name, read, file_mode)
     print_warnings(stack.unset_variables)
     return project, stack
 

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from cluster.compose.build import Build
+from cluster.compose.file_modes import FileMode
 from cluster.compose.tree import ComposeError, Location, Problem
 
 _DOCKERFILES = ("Dockerfile", "dockerfile", "Containerfile")
@@ -54,6 +56,21 @@ def read_project_file(directory: str, named: Collection[str], path: str) -> byte
     if not Path(path).is_dir() and (error := link_error(path, directory)):
         raise ComposeError([Problem(Location(path, 0), "", error)])
     return Path(path).read_bytes()
+
+
+def file_mode(path: str) -> FileMode | None:
+    """Return the owner and mode of the file of a secret or config, or None if it is missing."""
+    try:
+        return mode_in(Path(path).stat())
+    except OSError:
+        return None
+
+
+def mode_in(status: os.stat_result) -> FileMode:
+    """Return the owner and mode in a file's status. Those of a pipe say nothing about its data."""
+    if not stat.S_ISREG(status.st_mode):
+        return FileMode()
+    return FileMode(status.st_uid, status.st_gid, status.st_mode & 0o777)
 
 
 def build_link_problems(build: Build, directory: str) -> Iterator[Problem]:

@@ -141,14 +141,17 @@ class StackFile:
             template_driver=config.fields("Templating").text("Name"),
         )
         is_own = stack_label(config) == self._name
-        return _file(self._declare("configs", name, definition if is_own else None), reference)
+        key = self._declare("configs", name, definition if is_own else None)
+        # The exported file is private, and `stack deploy` would give the config its owner and mode.
+        return _file(key, reference, omits_defaults=not is_own)
 
     def _secret(self, reference: Fields) -> Json:
         return _file(self._declare("secrets", reference.text("SecretName"), None), reference)
 
 
-def _file(key: str, reference: Fields) -> Json:
+def _file(key: str, reference: Fields, *, omits_defaults: bool = True) -> Json:
     file = reference.fields("File")
     values = {"uid": file.text("UID"), "gid": file.text("GID"), "mode": file.integer("Mode")}
-    chosen = {name: value for name, value in values.items() if value not in ("0", 0o444)}
-    return {"source": key, "target": file.text("Name"), **chosen}
+    if omits_defaults:
+        values = {name: value for name, value in values.items() if value not in ("0", 0o444)}
+    return {"source": key, "target": file.text("Name"), **values}

@@ -37,6 +37,22 @@ The tables do not apply to `docker stack deploy`, which translates the file in t
 supports fewer keys. hivewire's own settings are [labels](labels.md) under `deploy.labels`.
 """
 _COMPARISON = """
+## Owners and modes of files
+
+These rules apply to [shipped files](../guides/compose.md#shipped-files), and to secrets and configs
+with `file`. A change of the result causes a rolling update.
+
+- A file that others can read on the client belongs to root. It has the mode 0555 if it is
+  executable, and otherwise 0444, so that all checkouts of a project give the same service.
+- Any other file keeps its numeric owner and its mode. As with Compose, a service that runs as
+  another user, other than root, cannot read it.
+- `uid`, `gid` and `mode` in a service's `secrets` or `configs` take precedence. Compose ignores
+  them for a file.
+- A secret whose file is missing keeps the owner and mode that it has in the deployed service.
+- Shipped directories belong to root, and have the mode 0755.
+- A service that release 0.5 or Docker's client deployed keeps its public files, with a note. To
+  apply these rules to it, add `com.docker.stack.file-modes: 'true'` to its `deploy.labels`.
+
 ## Differences from docker compose
 
 Variables, env files, merging, `extends`, `include`, profiles and the short syntaxes give the same

@@ -11,7 +11,7 @@ from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.linux.file_identity import file_identity
 from cluster.model.secret_config import CONFIG_BYTES_MAX
-from cluster.stack.project_files import link_error
+from cluster.stack.project_files import link_error, mode_in
 from cluster.stack.storage.relative_mounts import local_paths
 from cluster.stack.storage.shipping import LocalFile, LocalSource
 
@@ -71,7 +71,7 @@ def _read_tree(root: Path) -> LocalSource:
         elif path.stat().st_size >= CONFIG_BYTES_MAX:
             raise ValueError(f"{path} has {CONFIG_BYTES_MAX >> 10} KiB or more")
         else:
-            files[name] = LocalFile(path.read_bytes(), bool(mode & stat.S_IXUSR))
+            files[name] = LocalFile(path.read_bytes(), mode_in(path.stat()))
         size_bytes = sum(len(it.data) for it in files.values())
         if len(paths) - 1 > ENTRIES_MAX or size_bytes > DIRECTORY_BYTES_MAX:
             raise ValueError(f"it exceeds {ENTRIES_MAX} entries or {DIRECTORY_BYTES_MAX >> 20} MiB")

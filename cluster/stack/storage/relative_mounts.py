@@ -22,6 +22,7 @@ from itertools import permutations
 from cluster.client.json_object import JsonObject
 from cluster.compose.build import read_build
 from cluster.compose.fields import Json, non_empty
+from cluster.compose.file_modes import FileModes, apply_file_modes
 from cluster.compose.mounts import client_paths
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
@@ -106,6 +107,8 @@ def resolve_mounts(
 ) -> Stack:
     """Return a stack in which no mount refers to a path that only the client has.
 
+    The files that its services get from the client also have their owners and modes.
+
     Args:
         stack: The translation of `project`.
         project: The loaded Compose files.
@@ -149,6 +152,7 @@ def resolve_mounts(
         for inner, outer in permutations(groups, 2)
         if is_below(inner, outer) and volumes & {inner, outer}
     )
+    notes += _set_file_modes(stack, deployed, {**stack.file_modes, **shipper.modes})
     configs = [*stack.configs, *shipper.configs.values()]
     return replace(stack, configs=configs, notes=[*stack.notes, *dict.fromkeys(notes)])
 
@@ -157,6 +161,14 @@ def local_paths(stack: Stack, project: Project) -> list[str]:
     """Return the absolute paths of the client that `resolve_mounts` inspects."""
     stack = replace(stack, services=deepcopy(stack.services))
     return list(_uses_by_path(stack, project, dict.fromkeys(stack.definitions["service"])))
+
+
+def _set_file_modes(stack: Stack, deployed: Deployed, modes: FileModes) -> Iterator[str]:
+    """Give the shipped files, secrets and configs of all services their modes, and yield notes."""
+    for spec in stack.services:
+        name = str(spec["Name"])
+        old = deployed.services.get(name, JsonObject({})).fields()
+        yield from apply_file_modes(spec, stack.definitions["service"][name], old, modes)
 
 
 def _uses_by_path(
@@ -242,6 +254,12 @@ def _new_storage(stack: str, path: str, uses: Sequence[_Use], local: LocalSource
         raise use.error("it seems to be a file, and does not exist")
     if not local.exists or not (local.files or local.obstacle):
         return _volume(stack, uses)
+    if local.files and not any(it.data for it in local.files.values()):
+        # Nothing can be read from it, so it is a place for the service's state, as `acme.json` is.
+        raise use.error(
+            "it is writable and has no content, but shipped files are read-only. If the service "
+            "writes to it, keep the file in a directory with a named volume. Otherwise, add `:ro`"
+        )
     if all(it.is_code for it in uses if _is_writable(it)):
         return _Storage("configs")
     if binary := next((name for name, it in local.files.items() if name and not it.is_text), ""):
@@ -258,8 +276,9 @@ def _check_is_not_data(use: _Use) -> None:
         if _is_writable(use) and is_below(f"{use.target}/", path):
             raise use.error(
                 f"the image stores data in {path}, and shipped files are read-only. Use a named "
-                "volume or, for a file, a secret with the `uid` of the image's user. If the "
-                "service neither writes to it nor changes its owner, add `:ro`"
+                "volume, and copy the files into it with `hivewire cp`. A single file can be a "
+                "secret with the `uid` of the image's user. If the service neither writes to it "
+                "nor changes its owner, add `:ro`"
             )
 
 

@@ -16,6 +16,7 @@ from typing import cast
 
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import SOURCE_LABEL, Json, non_empty, scoped
+from cluster.compose.file_modes import FileMode
 from cluster.model.label_names import STACK_LABEL
 
 _NAME_LENGTH_MAX = 64
@@ -29,7 +30,7 @@ class LocalFile:
     """A regular file of the client."""
 
     data: bytes = field(repr=False)
-    is_executable: bool = False
+    mode: FileMode
 
     @property
     def is_text(self) -> bool:
@@ -70,6 +71,8 @@ class Shipper:
         self._salt = salt
         self.configs: dict[str, Json] = {}
         """The request that creates each config in use, by name."""
+        self.modes: dict[tuple[str, str], FileMode] = {}
+        """The mode of each config's file, for `apply_file_modes`."""
 
     def ship(self, spec: Json, mount: Json, name: str, local: LocalSource) -> None:
         """Replace `mount` in a service spec with the files of its source, called `name`."""
@@ -77,9 +80,8 @@ class Shipper:
         mounts.remove(mount)
         target = posixpath.normpath(str(mount["Target"]))
         others = [str(it["Target"]) for it in mounts]
-        others += (
-            JsonObject(it).text("File.Name") for it in (*references, *container_of(spec, "Secrets"))
-        )
+        files = (*references, *container_of(spec, "Secrets"))
+        others += (JsonObject(it).text("File.Name") for it in files)
         inner = [it for it in map(posixpath.normpath, others) if is_below(it, target)]
 
         def visible(paths: Iterable[str]) -> dict[str, str]:
@@ -97,13 +99,9 @@ class Shipper:
         for path, place in visible(local.files).items():
             file = local.files[path]
             config = self._config(f"{name}/{path}" if path else name, file.data)
-            mode = 0o555 if file.is_executable else 0o444
-            references.append(
-                {
-                    "File": {"Name": place, "UID": "0", "GID": "0", "Mode": mode},
-                    "ConfigName": config,
-                }
-            )
+            self.modes["config", config] = file.mode
+            public = {"Name": place, "UID": "0", "GID": "0", "Mode": file.mode.public_bits}
+            references.append({"File": public, "ConfigName": config})
 
     def _config(self, source: str, data: bytes) -> str:
         """Return the name of the config for one file."""

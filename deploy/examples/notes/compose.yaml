@@ -14,7 +14,7 @@ x-restic: &restic
   environment:
     RESTIC_REPOSITORY: ${BACKUP_REPOSITORY:?set BACKUP_REPOSITORY to sftp:USER@HOST:DIRECTORY}
     SNAPSHOT: ${RESTORE_SNAPSHOT:-latest}
-  secrets: [db_password, restic_password, {source: ssh_key, mode: 0400}]
+  secrets: [db_password, restic_password, {source: ssh_key, uid: "0", gid: "0", mode: 0400}]
   volumes: ["./known_hosts:/etc/ssh/ssh_known_hosts:ro"]
 
 services:

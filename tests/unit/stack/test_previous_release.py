@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 from collections.abc import Generator
@@ -14,6 +15,7 @@ from tests.fakes.backend import MemoryBackend
 from tests.support import previous_release
 from tests.unit.cli.conftest import Shell
 from tests.unit.stack.stack_files import SSD, large_configs, write
+from tests.unit.stack.staged_deployments import specs
 
 # These scripts run in the previous release, so they use its module and class names.
 CLIENT = "from cluster.cli.main import main; main()"
@@ -137,3 +139,42 @@ async def test_old_manager_rejects_a_port_that_only_a_later_stage_frees(old_mana
     await old_manager.run(*DEPLOY)
     write(server, server + ", depends_on: {s0: {condition: service_healthy}}", published)
     assert "x_s2: port '80' is already in use" in await old_manager.run(*PLAN, code=1)
+
+
+UPGRADED = """
+name: x
+services:
+  db:
+    image: host
+    command: serve
+    environment: ["SLOT={{.Task.Slot}}", 'TEXT={{"{{"}}.Message}}']
+    volumes: ["./key:/key:ro", "./acme.json:/acme.json", "./data:/data"]
+    secrets: [key]
+    configs: [script]
+    deploy: {resources: {limits: {memory: 64m}}, %s}
+  migrate: {image: host, command: migrate, secrets: [key], deploy: {mode: replicated-job}}
+secrets: {key: {file: ./key}}
+configs: {script: {file: ./script}}
+"""
+
+
+async def test_unchanged_file_changes_no_service_of_the_old_client(
+    release: Path, shell: Shell, tmp_path: Path
+) -> None:
+    for name, text, mode in (("key", "k", 0o400), ("script", "s", 0o755), ("acme.json", "", 0o600)):
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(mode)
+    file = tmp_path / "compose.yaml"
+    file.write_text(UPGRADED.replace("/acme.json:/acme.json", "/acme.json:/acme.json:ro") % "")
+    await OldClient(release, shell).run(*DEPLOY)
+    before = specs(shell)
+
+    file.write_text(UPGRADED % "")  # as if that client had not been on a node
+    output = await shell.run(*DEPLOY)
+    assert specs(shell) == before
+    assert "/key (x_db) stays 0:0 0444, as deployed" in output
+
+    (label,) = set(re.findall("add `(.*)` to deploy.labels", output))
+    file.write_text(UPGRADED % f"labels: {{{label}}}")
+    await shell.run(*DEPLOY)
+    assert [it.mode for it in specs(shell)["x_db"].task.secrets] == [0o400]

@@ -12,13 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.compose.file_modes import FileMode, apply_file_modes
 from cluster.compose.plan import differences
 from cluster.compose.project import load
 from cluster.compose.stack import Stack, translate
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.swarm_import.bundle import GUIDE, SCRIPT, ImportBundle, bundle_untrusted
 from tests.unit.compose.record import HOME, NAME, STACKS
-from tests.unit.compose.stack_files import FILES, container, read
+from tests.unit.compose.stack_files import FILES, container, deploy, read
 from tests.unit.json_places import places
 from tests.unit.swarm_import.recorded import recorded
 
@@ -141,3 +142,20 @@ def test_copy_step_keeps_the_files_of_a_volume(tmp_path: Path) -> None:
     clients = "docker() { echo old; }; hivewire() { echo new; }\n"
     subprocess.run(["sh", "-c", clients + step], cwd=tmp_path, capture_output=True, check=True)
     assert (tmp_path / "new/.rows").read_text() == "precious"
+
+
+def test_config_keeps_its_mode_although_the_exported_file_is_private() -> None:
+    text = "services: {a: {image: x, configs: [c]}}\nconfigs: {c: {content: c}}"
+    new = read_back(bundle_untrusted(responses_of(deploy(text))), NAME)
+    (spec,) = new.services
+    private = {("config", f"{NAME}_c"): FileMode(1000, 1000, 0o600)}
+    apply_file_modes(spec, new.definitions["service"][f"{NAME}_a"], {}, private)
+    assert container(new)["Configs"][0]["File"] == {
+        "Name": "c", "UID": "0", "GID": "0", "Mode": 0o444,
+    }  # fmt: skip
+
+
+def test_template_that_would_become_text_is_reported() -> None:
+    old = service(Env=["A={{if .Node.ID}}x{{end}}", "B={{.Node.ID}}"])
+    (note,) = (it for it in bundle_untrusted({"services": [old]}).notes if it.is_blocking)
+    assert "variable A has an unsupported template" in note.text

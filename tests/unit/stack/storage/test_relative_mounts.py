@@ -152,7 +152,7 @@ async def test_services_share_a_source_and_nested_sources_get_a_note(client: Cli
 async def test_directory_is_shipped_without_covering_other_mounts(client: Client) -> None:
     client.write({"c/a": b"a", "c/bin/run": b"#!", "c/none": b"", "c/data/x": b"x", "c/o": b"o"})
     client.write({"other": b"\0"})
-    (client.root / "c/bin/run").chmod(0o700)
+    (client.root / "c/bin/run").chmod(0o755)
     (client.root / "c/empty").mkdir()
     (client.root / "c/link").symlink_to("a")
     output = await client.deploy(web="./c:/c named:/c/data ./other:/c/o:ro")
@@ -333,3 +333,10 @@ async def test_project_name_moves_no_relative_mount(client: Client, *, is_on_nod
 
 async def test_home_of_another_user_is_rejected(client: Client) -> None:
     assert "expected an absolute path" in await client.deploy(db="~ada/data:/data", code=1)
+
+
+@pytest.mark.parametrize("source", ["./acme/acme.json", "./acme"])
+async def test_empty_writable_file_is_taken_for_state(client: Client, source: str) -> None:
+    client.write({"acme/acme.json": b""})
+    assert "a named volume" in await client.deploy(web=f"{source}:/acme", code=1)
+    await client.deploy(web=f"{source}:/acme:ro")
