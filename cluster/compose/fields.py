@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import posixpath
 import re
+from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 
 from cluster.compose.merge import as_list, as_mapping
 from cluster.compose.tree import YamlNode
+from cluster.model.secret_config import EMPTY_TEMPLATE
 from cluster.model.stack.names import FILE_NAME_LENGTH_MAX, fitted_name
 from cluster.model.syntax.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
@@ -37,6 +39,13 @@ def local_path(node: YamlNode, variables: Mapping[str, str]) -> str:
     if path.startswith("~"):
         path = f"{variables.get('HOME', '~')}/{path[1:]}"
     return posixpath.normpath(posixpath.join(node.location.directory, path))
+
+
+def file_content(data: bytes) -> Json:
+    """Return the fields of a request for a secret or config that tasks see as `data`."""
+    if not data:
+        return {"Data": b64encode(EMPTY_TEMPLATE).decode(), "Templating": {"Name": "golang"}}
+    return {"Data": b64encode(data).decode()}
 
 
 def scoped(stack: str, name: str) -> str:

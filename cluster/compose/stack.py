@@ -18,7 +18,15 @@ from cluster.compose.dependencies import (
     read_pre_start,
 )
 from cluster.compose.environment import service_environment
-from cluster.compose.fields import Json, file_name, labels, local_path, non_empty, service_name
+from cluster.compose.fields import (
+    Json,
+    file_content,
+    file_name,
+    labels,
+    local_path,
+    non_empty,
+    service_name,
+)
 from cluster.compose.file_modes import FileMode, FileModes
 from cluster.compose.fixed_addresses import check_fixed_addresses
 from cluster.compose.ignored import ignored_key_notes
@@ -190,7 +198,9 @@ def _add_secrets(stack: Stack, project: Project, read: ReadFile, problems: Probl
         with _collect_if(problems, is_used=is_used):
             try:
                 request = read_file_object(key, node, stack.name, variables, read)
-                stack.secrets.append(request)
+                stack.secrets.append(_with_content(request))
+                if is_used and _is_empty(request):  # the program that writes it may have failed
+                    stack.warnings.append(f"secret {request['Name']} is empty")
             except _MissingFileError as error:
                 request = read_file_object(key, node, stack.name, variables, lambda _: b"")
                 stack.missing_secrets.append(MissingSecret(request, error.problems[0], is_used))
@@ -208,8 +218,17 @@ def _add_configs(stack: Stack, project: Project, read: ReadFile, problems: Probl
         variables = project.secret_variables.get(key, project.variables)
         with _collect_if(problems, is_used=key in mounted):
             request = read_file_object(key, node, stack.name, variables, read)
-            stack.configs.append(request)
+            stack.configs.append(_with_content(request))
             stack.definitions["config"][str(request["Name"])] = node
+
+
+def _is_empty(request: Json) -> bool:
+    return not request["Data"] and "Driver" not in request
+
+
+def _with_content(request: Json) -> Json:
+    """Return the request for a secret or config in a form that the API accepts even if empty."""
+    return request | file_content(b"") if _is_empty(request) else request
 
 
 def _add_if_external(stack: Stack, kind: str, key: str, node: YamlNode, *, is_used: bool) -> bool:

@@ -23,6 +23,9 @@ This limit and the one for secrets match SwarmKit's manager/controlapi.
 FILES_BYTES_MAX = 64 * 1024 * 1024
 """Limit on the total size of all secrets and configs, which every manager keeps in memory."""
 
+EMPTY_TEMPLATE = b"{{/* empty */}}"
+"""Stands for an empty file, because a secret or config must have data."""
+
 RETIRED_VALUES = Since(3, "retired values of secrets")
 RETIRED_VALUES_MAX = 1000
 """Number of retired values that a secret remembers. The oldest are forgotten first."""

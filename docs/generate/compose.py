@@ -78,7 +78,7 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **A variable, label or option whose name starts with `x-`** is kept. In a mapping, Compose takes
   it for an extension, and turns it into an entry named `#extensions`.
 - **An unused secret or config** is created if its content is available, as in Swarm, because
-  another stack may use it. As in Swarm, empty content is rejected.
+  another stack may use it.
 - **The stack's name** keeps its capital letters, and defaults to the name of the working directory
   instead of the first file's, because another name would select other volumes. Parent directories
   are not searched for a Compose file, so that no other stack is deployed by accident.

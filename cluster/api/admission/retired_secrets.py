@@ -18,7 +18,13 @@ from collections.abc import Iterable, Iterator
 
 from cluster.model.container import FileReference
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.secret_config import RETIRED_VALUES, RETIRED_VALUES_MAX, FileKind, SecretOrConfig
+from cluster.model.secret_config import (
+    EMPTY_TEMPLATE,
+    RETIRED_VALUES,
+    RETIRED_VALUES_MAX,
+    FileKind,
+    SecretOrConfig,
+)
 from cluster.model.service import Service, ServiceSpec
 from cluster.state.changes import RelabelFile
 from cluster.state.secrets_configs import versions_of
@@ -125,6 +131,8 @@ def check_versions(snapshot: Snapshot, service: Service) -> None:
 
 
 def _is_retired(snapshot: Snapshot, name: str, data: bytes) -> bool:
+    if data == EMPTY_TEMPLATE:  # it has nothing to leak, and no other command could restore it
+        return False
     current = _current(snapshot, name)
     is_current = current is not None and current.data == data
     return not is_current and _digest(data) in _values(snapshot, name)

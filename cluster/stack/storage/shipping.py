@@ -6,7 +6,6 @@ hides the image's directory as a bind mount does, and so that no write to it is 
 
 from __future__ import annotations
 
-import base64
 import posixpath
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,14 +14,12 @@ from hashlib import sha256
 from typing import cast
 
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import SOURCE_LABEL, Json, non_empty, scoped
+from cluster.compose.fields import SOURCE_LABEL, Json, file_content, scoped
 from cluster.compose.file_modes import FileMode
 from cluster.model.label_names import STACK_LABEL
 
 _NAME_LENGTH_MAX = 64
 _HASH_LENGTH = 10
-_EMPTY_TEMPLATE = b"{{/* empty */}}"
-"""Stands for an empty file, because a config must have data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,8 +104,7 @@ class Shipper:
         """Return the name of the config for one file."""
         request: Json = {
             "Labels": {STACK_LABEL: self._stack, SOURCE_LABEL: source},
-            "Data": base64.b64encode(data or _EMPTY_TEMPLATE).decode(),
-            **non_empty(Templating=not data and {"Name": "golang"}),
+            **file_content(data),
         }
         same = (it for it in self._existing if it.raw() == {**request, "Name": it.text("Name")})
         new = hashed_name(self._stack, source, self._salt + source.encode() + data)

@@ -284,6 +284,8 @@ def _network(network: Json) -> Json:
 def _file(it: Json, variables: Mapping[str, str]) -> Json:
     text = variables[it["environment"]] if "environment" in it else it.get("content", "")
     data = Path(it["file"]).read_bytes() if "file" in it else text.encode()
+    if not data:  # the API needs data, so the file is a template that expands to nothing
+        data, it = b"{{/* empty */}}", it | {"template_driver": "golang"}
     return {
         "Data": base64.b64encode(data).decode(),
         "Labels": it.get("labels"),

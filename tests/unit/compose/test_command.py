@@ -12,7 +12,9 @@ import pytest
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.model.access import AccessPolicy, access_policy, service_names
+from cluster.model.secret_config import CONFIG_BYTES_MAX
 from cluster.model.service import ServiceSpec, UpdateState, UpdateStatus
+from cluster.model.templates import expand
 from cluster.stack import progress
 from cluster.stack.prediction import missing_source_error
 from cluster.state.changes import PutService
@@ -145,7 +147,7 @@ async def test_unusable_content_is_rejected_before_any_change(
     files = f"{kind}s: {{key: {{file: ./key, name: myshop_key}}, more: {{file: ./more}}}}\n"
     (here / "compose.yaml").write_text(FIRST + files)
     (here / "key").write_text("one")
-    (here / "more").touch()
+    (here / "more").write_bytes(bytes(CONFIG_BYTES_MAX))
     refused = await shell.run("stack", "deploy", "--detach", code=1)
     assert f"{kind} myshop_more: {kind} data must be larger than 0" in refused
     assert refused.endswith("Nothing was changed.\n")
@@ -155,7 +157,7 @@ async def test_unusable_content_is_rejected_before_any_change(
     (here / "key").write_text("two")
     refused = await shell.run("stack", "deploy", "--detach", "other", code=1)
     assert f"{kind} myshop_key: exists outside this stack with other content" in refused
-    (here / "key").write_text("")
+    (here / "key").write_bytes(bytes(CONFIG_BYTES_MAX))
     (here / "compose.yaml").write_text(SECOND + files)
     refused = await shell.run("stack", "deploy", "--detach", "--prune", code=1)
     assert f"{kind} myshop_key: {kind} data must be larger than 0" in refused
@@ -351,3 +353,17 @@ async def test_empty_entrypoint_clears_that_of_the_image(
     await shell.run("stack", "deploy", "--detach", "--resolve-image=never")
     (service,) = json.loads(await shell.run("service", "inspect", "myshop_a"))
     assert service["Spec"]["TaskTemplate"]["ContainerSpec"]["Command"] == [""]
+
+
+@pytest.mark.parametrize("kind", ["secret", "config"])
+async def test_empty_file_reaches_the_task_empty(shell: Shell, here: Path, kind: str) -> None:
+    service = f"services: {{a: {{image: host, command: a, {kind}s: [key]}}}}"
+    (here / "compose.yaml").write_text(f"{service}\n{kind}s: {{key: {{file: ./key}}}}")
+    for text in ("", "{{ a }}", "", ""):
+        (here / "key").write_text(text)
+        output = await shell.run("stack", "deploy", "--detach")
+        assert ("secret myshop_key is empty" in output) is (kind == "secret" and not text)
+        snapshot = shell.backend.snapshot()
+        (deployed,) = snapshot.services.values()
+        (file,) = (snapshot.files[it] for it in references(deployed.spec.task))
+        assert (expand(file.data.decode(), {}) if file.is_template else file.data.decode()) == text

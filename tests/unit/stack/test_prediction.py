@@ -17,6 +17,7 @@ from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
+from cluster.model.secret_config import SECRET_BYTES_MAX
 from cluster.model.volume import VolumeBinding
 from cluster.stack.images.resolver import look_up
 from cluster.stack.images.selection import FailedLookup
@@ -92,11 +93,11 @@ async def test_conflict_between_new_objects_is_rejected_even_if_detached(
 async def test_errors_of_a_service_and_of_its_objects_are_reported_together(
     shell: Shell, tmp_path: Path
 ) -> None:
-    (tmp_path / "empty").touch()
+    (tmp_path / "large").write_bytes(bytes(SECRET_BYTES_MAX))
     uses = "networks: [bad, absent], secrets: [bad, absent], ports: ['80:80']"
     rest = """
 networks: {bad: {driver_opts: {encrypted: maybe}}, absent: {external: true}}
-secrets: {bad: {file: empty}, absent: {external: true}}
+secrets: {bad: {file: large}, absent: {external: true}}
 configs: {c: {name: no/slash, content: c}}
 """
     write(uses, uses, rest=rest)
