@@ -149,6 +149,8 @@ def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:
 
 VOLUME_OWNER_LABEL = "com.docker.stack.owner"
 """Volume label with a value of `UID[:GID]`. An empty volume gets that owner, and no image files."""
+IMAGE_OWNER = "image"
+"""The value of that label for the owner and mode of the image's directory at the mount's target."""
 
 
 def numeric_owner(text: str) -> tuple[int, int] | None:

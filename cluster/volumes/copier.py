@@ -25,10 +25,11 @@ from cluster.linux.free_space import check_space
 _ALL_IDS = 2**32 - 1
 
 
-def main(target: str, destination: str, *layers: str) -> None:
+def main(scope: str, target: str, destination: str, *layers: str) -> None:
     """Copy the directory `target` of an image, if it exists, into `destination`.
 
     Args:
+        scope: `files`, or `owner` for only the directory's own metadata.
         target: Absolute path in the image.
         destination: The volume's directory on the node.
         *layers: The image's directories, topmost first.
@@ -42,6 +43,14 @@ def main(target: str, destination: str, *layers: str) -> None:
     source = f"/{target}/."
     if not os.path.isdir(source):
         return
+    if scope == "owner":
+        _copy_metadata(source, os.lstat(source), ".")
+    else:
+        _copy_tree(source, shares_disk=shares_disk)
+
+
+def _copy_tree(source: str, *, shares_disk: bool) -> None:
+    """Copy a directory into the working directory. If it `shares_disk`, leave that some space."""
     # Fail before writing anything, if possible.
     if shares_disk and not os.listdir() and (size_bytes := measure_tree(source).size_bytes):
         check_space(".", size_bytes)

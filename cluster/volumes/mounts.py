@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from cluster.linux.mount_table import is_in, read_mountinfo
 from cluster.model.container import (
+    IMAGE_OWNER,
     VOLUME_OWNER_LABEL,
     Mount,
     MountKind,
@@ -140,10 +141,7 @@ class TaskMounts:
         points = await self._plan(mounts, volumes)
         for mount in mounts:  # copy only after all validation has passed
             if mount.kind is MountKind.VOLUME and not mount.is_not_copied:
-                owner = numeric_owner(dict(mount.labels).get(VOLUME_OWNER_LABEL, ""))
-                layers = () if owner else image.layers
-                volume = volumes[mount.target]
-                await self._store.fill(volume, mount.target, layers, owner or image.owner)
+                await self._fill(volumes[mount.target], mount, image)
         for mount in mounts:
             if mount.kind is MountKind.VOLUME and not mount.is_read_only:
                 await self._store.abandon_fill(volumes[mount.target])
@@ -184,6 +182,15 @@ class TaskMounts:
             if mount.is_recursive:
                 sources += await self._store.disks.disks_below(source)
         return sources
+
+    async def _fill(self, volume: AttachedVolume, mount: Mount, image: ImageFiles) -> None:
+        """Give an empty volume its first owner and, without an owner label, the image's files."""
+        label = dict(mount.labels).get(VOLUME_OWNER_LABEL, "")
+        owner = numeric_owner(label)
+        layers = () if owner else image.layers
+        await self._store.fill(
+            volume, mount.target, layers, owner or image.owner, has_files=label != IMAGE_OWNER
+        )
 
     async def _plan(
         self, mounts: Sequence[Mount], volumes: Mapping[str, AttachedVolume]

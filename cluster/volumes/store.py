@@ -287,7 +287,13 @@ class VolumeStore:
         return attached
 
     async def fill(
-        self, volume: AttachedVolume, target: str, layers: Sequence[str], owner: tuple[int, int]
+        self,
+        volume: AttachedVolume,
+        target: str,
+        layers: Sequence[str],
+        owner: tuple[int, int],
+        *,
+        has_files: bool = True,
     ) -> None:
         """Copy an image's files at `target` into a volume, if the volume is empty.
 
@@ -296,6 +302,7 @@ class VolumeStore:
             target: Path in the image.
             layers: Directories of the image, topmost first. If there are none, nothing is copied.
             owner: UID and GID that become the volume's owner if there are no layers.
+            has_files: If false, only the owner and mode of the image's directory are copied.
 
         Raises:
             FailedPreconditionError: If the copy fails.
@@ -305,7 +312,7 @@ class VolumeStore:
             if not is_being_filled and not await self._is_empty(volume):
                 return
             if layers:
-                await self._copy(volume, target, layers)
+                await self._copy(volume, target, layers, "files" if has_files else "owner")
             elif not volume.is_bound:  # never change the owner of an existing host directory
                 await self.storage.call(volume.path, os.chown, volume.path, *owner)
 
@@ -411,10 +418,12 @@ class VolumeStore:
                 raise FailedPreconditionError(message)
         return AttachedVolume(volume.name, data)
 
-    async def _copy(self, volume: AttachedVolume, target: str, layers: Sequence[str]) -> None:
+    async def _copy(
+        self, volume: AttachedVolume, target: str, layers: Sequence[str], scope: str
+    ) -> None:
         note = partial(self._catalog.set_being_filled, volume.name)
         await self._in_thread(partial(note, is_being_filled=True))
-        command = helper_command("cluster.volumes.copier", target, str(volume.path), *layers)
+        command = helper_command("cluster.volumes.copier", scope, target, str(volume.path), *layers)
         async with self.storage.watching(volume.path):
             failure = await run(*command, timeout_s=COPY_TIMEOUT_S, environment={})
         if not failure or await self._is_empty(volume):

@@ -27,7 +27,7 @@ from cluster.compose.mounts import client_paths
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems, YamlNode
-from cluster.model.container import VOLUME_OWNER_LABEL, numeric_owner
+from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, numeric_owner
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.stack.storage.image_volumes import is_image_volume
@@ -194,12 +194,15 @@ def _is_writable(use: _Use) -> bool:
 
 
 def _volume(stack: str, uses: Sequence[_Use]) -> _Storage:
-    """Return the volume for a source. It belongs to the first writer with a numeric `user`."""
+    """Return the volume for a source, which starts empty, as the directory would.
+
+    It belongs to the first writer with a numeric `user`, or else to the owner in the image.
+    """
     name = hashed_name(stack, uses[0].name, f"{stack} {uses[0].name}".encode())
     writers = (JsonObject(it.spec) for it in uses if _is_writable(it))
     users = (it.text("TaskTemplate.ContainerSpec.User") for it in writers)
-    owner = next(filter(numeric_owner, users), "")
-    labels = {STACK_LABEL: stack} | ({VOLUME_OWNER_LABEL: owner} if owner else {})
+    owner = next(filter(numeric_owner, users), IMAGE_OWNER)
+    labels = {STACK_LABEL: stack, VOLUME_OWNER_LABEL: owner}
     return _Storage("volume", name, volume_options={"Labels": labels})
 
 

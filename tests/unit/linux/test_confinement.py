@@ -113,7 +113,7 @@ def test_layers_are_unpacked_and_copied_in_a_user_namespace(tmp_path: Path) -> N
     volume = tmp_path / "volume"
     volume.mkdir()
     layers = (f"{tmp_path}/upper/diff", f"{tmp_path}/lower/diff")
-    run("cluster.volumes.copier", "/data", str(volume), *layers)
+    run("cluster.volumes.copier", "files", "/data", str(volume), *layers)
     assert [(it.name, it.stat().st_mode & 0o777) for it in volume.iterdir()] == [("kept", 0o755)]
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cluster.linux.confinement import helper_command
-from cluster.model.container import VOLUME_OWNER_LABEL, Mount, MountKind
+from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, MountKind
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
@@ -51,7 +51,7 @@ def test_rootless_copy_keeps_mapped_owners(tmp_path: Path, layer: Path) -> None:
     volume.mkdir()
     os.chown(layer / "data", 999, 998)
     os.chown(layer / "data/file", 2000, 2000)
-    copy = helper_command("cluster.volumes.copier", "/data", str(volume), str(layer))
+    copy = helper_command("cluster.volumes.copier", "files", "/data", str(volume), str(layer))
     command = ["unshare", "--user", "sh", "-c", 'echo; read _; exec "$@"', "sh", *copy]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -76,6 +76,20 @@ async def test_owner_label_applies_only_to_an_empty_volume(
         assert (data.stat().st_uid, data.stat().st_gid) == (999, 998)
         (data / task).touch()
     assert {it.name for it in data.iterdir()} == {"first", "second"}
+
+
+@requires(OTHER_USERS)
+@requires(NAMESPACES)
+async def test_volume_for_a_directory_gets_the_owner_but_not_the_files_of_the_image(
+    tmp_path: Path, store: VolumeStore, layer: Path
+) -> None:
+    os.chown(layer / "data", 472, 473)
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[])
+    mount = Mount(MountKind.VOLUME, "/data", "db", labels=((VOLUME_OWNER_LABEL, IMAGE_OWNER),))
+    await mounts.prepare("task", [mount], ImageFiles((str(layer),)))
+    data = Catalog(tmp_path, lambda: 1.0).data("db")
+    assert (data.stat().st_uid, data.stat().st_gid) == (472, 473)
+    assert not list(data.iterdir())
 
 
 @requires(NAMESPACES)

@@ -156,6 +156,6 @@ def test_copy_cannot_follow_link_out_of_volume(tmp_path: Path, canary: Path, lin
         directory.mkdir(parents=True)
     (layer / "data/swapped" / canary.name).write_text("overwritten")
     (volume / "swapped").symlink_to(link)
-    command = helper_command("cluster.volumes.copier", "/data", str(volume), str(layer))
+    command = helper_command("cluster.volumes.copier", "files", "/data", str(volume), str(layer))
     assert b"swapped/file" in subprocess.run(command, capture_output=True, check=False).stderr
     assert not list((layer / "canary").iterdir())

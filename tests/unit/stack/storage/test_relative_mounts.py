@@ -61,10 +61,8 @@ async def test_source_is_resolved_when_another_object_has_the_name_of_the_servic
     assert (await client.mounts("db"))["/pg"].startswith("volume s_pg-")
 
 
-@pytest.mark.parametrize(("user", "owner"), [("1000:100", "1000:100"), ("www-data", None)])
-async def test_new_volume_belongs_to_a_numeric_user(
-    client: Client, user: str, owner: str | None
-) -> None:
+@pytest.mark.parametrize(("user", "owner"), [("1000:100", "1000:100"), ("www-data", "image")])
+async def test_new_volume_belongs_to_a_numeric_user(client: Client, user: str, owner: str) -> None:
     service = f"{{image: host, command: 'true', user: '{user}', volumes: ['./data:/data']}}"
     client.write({"compose.yaml": f"services: {{app: {service}}}".encode()})
     await client.shell.run("stack", "deploy", "--detach", "s")
