@@ -14,7 +14,9 @@ from cluster.compose.tree import YamlNode
 from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose, purpose_of
 
 
-def with_purpose(spec: Json, node: YamlNode, dependencies: Dependencies) -> Json:
+def with_purpose(
+    spec: Json, node: YamlNode, dependencies: Dependencies, *, is_compose: bool
+) -> Json:
     """Return the final spec of a service, which has the purpose that its file declares.
 
     The spec gets `PURPOSE_LABEL` only if the rest of it would imply another purpose. Any other spec
@@ -24,12 +26,13 @@ def with_purpose(spec: Json, node: YamlNode, dependencies: Dependencies) -> Json
         spec: The result of `read_service`, without any default.
         node: The service's definition.
         dependencies: Those of all services of the stack.
+        is_compose: Whether it gets Compose's defaults instead of Swarm's.
     """
     name = str(spec["Name"])
     awaited = {own[name].condition for own in dependencies.values() if name in own}
     if Condition.COMPLETED in awaited:
         return as_job(spec)
-    final = with_compose_defaults(spec, node)
+    final = with_compose_defaults(spec, node) if is_compose else spec
     # `spec` has no default yet, so its restart condition is a declaration.
     recorded = Purpose.SERVER if Condition.HEALTHY in awaited else Purpose.ONE_OFF
     declared = _purpose(_labeled(spec, recorded))

@@ -107,8 +107,24 @@ def read_service(
 
 
 def is_written_for_compose(node: YamlNode) -> bool:
-    """Return whether a service expects Compose's defaults: it has no `deploy`, or their label."""
-    return not node.has("deploy") or has_compose_defaults(labels(node.at("deploy").at("labels")))
+    """Return whether a new service gets Compose's defaults instead of Swarm's.
+
+    Their label decides, or else the `deploy` section. Compose documents its `resources` as the way
+    to set limits, so only the other keys show that the file was written for Swarm.
+    """
+    deploy = node.at("deploy")
+    own = labels(deploy.at("labels"))
+    if DEFAULTS_LABEL in own:
+        return has_compose_defaults(own)
+    keys = (key for key in deploy.entries() if deploy.has(key) and not key.startswith("x-"))
+    return set(keys) <= {"resources"}
+
+
+def has_implied_defaults(node: YamlNode) -> bool:
+    """Return whether only the keys of a `deploy` section select a service's defaults."""
+    deploy = node.at("deploy")
+    is_job = deploy.at("mode").text().endswith("-job")
+    return node.has("deploy") and not is_job and DEFAULTS_LABEL not in labels(deploy.at("labels"))
 
 
 def always_pulls(node: YamlNode) -> bool:
@@ -118,8 +134,6 @@ def always_pulls(node: YamlNode) -> bool:
 
 def with_compose_defaults(spec: Json, node: YamlNode) -> Json:
     """Let a service that was written for Compose start slowly, and not loop after status 0."""
-    if not is_written_for_compose(node):
-        return spec
     task = dict(cast("Json", spec["TaskTemplate"]))
     if not node.has("restart"):
         policy = cast("Json", task.get("RestartPolicy", {}))

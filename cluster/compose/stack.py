@@ -37,6 +37,8 @@ from cluster.compose.project import Project, ReadFile
 from cluster.compose.purpose import with_purpose
 from cluster.compose.service import (
     DEFAULT_NETWORK,
+    has_implied_defaults,
+    is_written_for_compose,
     network_name,
     read_service,
 )
@@ -105,6 +107,8 @@ class Stack:
     """The secrets that are not in `secrets`, because their files do not exist."""
     file_modes: FileModes = field(default_factory=dict[tuple[str, str], FileMode | None])
     """The modes of the files of secrets and configs. The services' specs do not have them yet."""
+    other_defaults: Mapping[str, Json] = field(default_factory=dict[str, Json])
+    """For each service that may be deployed with the other set of defaults, its spec with those."""
 
 
 def translate(
@@ -147,13 +151,11 @@ def translate(
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)
-    services: list[Json] = []
-    for spec in stack.services:
-        node = definitions["service"][str(spec["Name"])]
-        services.append(_with_container_name(with_purpose(spec, node, dependencies), node))
+    services, other_defaults = _with_defaults(stack, dependencies)
     return replace(
         stack,
         services=services,
+        other_defaults=other_defaults,
         notes=ignored_key_notes(project),
         dependencies=dependencies,
         pre_start=pre_start,
@@ -169,6 +171,22 @@ def _with_container_name(spec: Json, node: YamlNode) -> Json:
     if not name or is_job:
         return spec
     return {**spec, "Labels": {**cast("Json", spec["Labels"]), CONTAINER_NAME_LABEL: name}}
+
+
+def _with_defaults(stack: Stack, dependencies: Dependencies) -> tuple[list[Json], dict[str, Json]]:
+    """Return the final values of `Stack.services` and `Stack.other_defaults`."""
+    services: list[Json] = []
+    others: dict[str, Json] = {}
+    for spec in stack.services:
+        name = str(spec["Name"])
+        node = stack.definitions["service"][name]
+        is_compose = is_written_for_compose(node)
+        implied = with_purpose(spec, node, dependencies, is_compose=is_compose)
+        other = with_purpose(spec, node, dependencies, is_compose=not is_compose)
+        services.append(_with_container_name(implied, node))
+        if has_implied_defaults(node) and other != implied:  # an awaited job has no defaults
+            others[name] = _with_container_name(other, node)
+    return services, others
 
 
 def _file_paths(stack: Stack, project: Project) -> Iterator[tuple[tuple[str, str], str]]:

@@ -1,8 +1,8 @@
 """Decides the specs that a deployment asks for, from its inputs and observations (pure).
 
-A Compose file leaves two things open that depend on the cluster: the digest behind each image tag
-(`images.selection`), and the storage behind relative mounts and an image's `VOLUME` paths
-(`storage`).
+A Compose file leaves three things open that depend on the cluster: the defaults of a deployed
+service (`defaults`), the digest behind each image tag (`images.selection`), and the storage behind
+relative mounts and an image's `VOLUME` paths (`storage`).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import Condition, Dependency, pre_start_name
 from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
+from cluster.stack.defaults import with_deployed_defaults
 from cluster.stack.derived_jobs import derived_job
 from cluster.stack.images.selection import (
     ImageChoice,
@@ -55,7 +56,7 @@ def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> De
     """
     images = _choose_images(inputs, observed, frozen)
     declared = _declared_paths(images, observed)
-    stack = _with_relative_mounts(inputs, observed, declared)
+    stack = _with_defaults_and_mounts(inputs, observed, declared)
     if inputs.project.uses_name:
         check_renamed_sources(stack, observed.deployed, observed.nodes)
     stack = _volume_decider(stack, observed).decide(declared, observed.node_volumes, frozen)
@@ -80,7 +81,7 @@ def volume_questions(inputs: Inputs, observed: Observations) -> NodeQuestions:
     """
     frozen = observed.completions.with_fixed_image()
     declared = _declared_paths(_choose_images(inputs, observed, frozen), observed)
-    stack = _with_relative_mounts(inputs, observed, declared)
+    stack = _with_defaults_and_mounts(inputs, observed, declared)
     possible_paths: dict[str, set[str]] = {}
     for name, request in image_requests(inputs, observed.services).items():
         possible_paths[name] = set()
@@ -100,14 +101,15 @@ def _declared_paths(images: Mapping[str, ImageChoice], observed: Observations) -
     return {name: observed.declared_volumes.get(it.reference) for name, it in images.items()}
 
 
-def _with_relative_mounts(
+def _with_defaults_and_mounts(
     inputs: Inputs, observed: Observations, declared: PathsByService
 ) -> Stack:
     configs = [it.at("Spec") for it in observed.configs]
     shipper = Shipper(inputs.stack.name, configs, observed.new_salt)
     inspect = observed.local_sources.__getitem__
+    stack = with_deployed_defaults(inputs.stack, observed.services)
     return resolve_mounts(
-        inputs.stack, inputs.project, observed.deployed, shipper, inspect, declared=declared
+        stack, inputs.project, observed.deployed, shipper, inspect, declared=declared
     )
 
 

@@ -13,6 +13,7 @@ from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
 from cluster.stack.completions import Completions
 from cluster.stack.decision import image_requests, volume_questions
+from cluster.stack.defaults import with_deployed_defaults
 from cluster.stack.images.resolver import look_up_all
 from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
@@ -45,6 +46,7 @@ def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None)
         ("/tasks", {"filters": of_services}),
         ("/tasks", {"filters": {**of_stack, "_up-to-date": ["true"]}}),
     )
+    stack = with_deployed_defaults(stack, services)
     started = started_tasks(services, tasks.items(), nodes.items())
     completions = Completions(stack, services, current_tasks.items(), nodes.items())
 

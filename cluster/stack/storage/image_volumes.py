@@ -22,11 +22,11 @@ from posixpath import normpath
 
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import MOUNTS, Json
-from cluster.compose.service import is_written_for_compose
 from cluster.compose.stack import Stack
 from cluster.compose.tree import YamlNode
 from cluster.model.container import Mount, MountKind
 from cluster.model.label_names import STACK_LABEL
+from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
 from cluster.model.templates import is_template
 from cluster.stack.derived_jobs import is_job_spec
@@ -77,7 +77,7 @@ class ServiceVolumes:
             spec=spec,
             definition=definition,
             deployed=deployed,
-            keeps_all=is_written_for_compose(definition) and not is_job,
+            keeps_all=has_compose_defaults(JsonObject(spec).fields("Labels")) and not is_job,
             gained=frozenset() if is_job else _gained_paths(JsonObject(spec), deployed),
         )
         deployed_mounts = _mounts_of(deployed) if deployed else {}

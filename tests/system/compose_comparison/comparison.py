@@ -17,6 +17,7 @@ from unittest import mock
 from cluster.client.errors import CliError
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import ComposeError
+from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.stack.loading import load_project
 from tests.system.compose_comparison.cases import Case
 from tests.system.compose_comparison.expected import Json, expected, file_path
@@ -110,7 +111,10 @@ def assert_agreement(answers: Sequence[tuple[Case, Json | None]]) -> int:
 def _actual(stack: Stack) -> Json:
     """Return a stack in the shape of `expected`, without unused secrets and configs."""
     found: Json = {f"external {it.kind} {it.name}": True for it in stack.externals}
-    for spec in cast("list[Json]", stack.services):
+    for final in cast("list[Json]", stack.services):
+        # Compose's canonical form has no defaults, so take the spec that has none either.
+        has_defaults = has_compose_defaults(final["Labels"])
+        spec: Json = stack.other_defaults.get(final["Name"], final) if has_defaults else final
         found[f"service {spec.pop('Name')}"] = spec
         for kind, objects in (("Secret", stack.secrets), ("Config", stack.configs)):
             for use in spec["TaskTemplate"]["ContainerSpec"].get(f"{kind}s", ()):

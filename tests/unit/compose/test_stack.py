@@ -36,7 +36,8 @@ def test_requests_equal_those_of_dockers_client(name: str) -> None:
     for service, spec in recorded["services"].items():
         if container_name := stack.definitions["service"][service].at("container_name").text():
             spec["Labels"][CONTAINER_NAME_LABEL] = container_name  # Docker ignores the key
-        if not stack.definitions["service"][service].has("deploy"):  # a deliberate difference
+        keys = set(stack.definitions["service"][service].at("deploy").entries())
+        if keys <= {"resources"}:  # a deliberate difference
             spec["Labels"][DEFAULTS_LABEL] = COMPOSE
             task = spec["TaskTemplate"]
             policy: dict[str, Any] = task.get("RestartPolicy") or {}

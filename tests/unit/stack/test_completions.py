@@ -34,7 +34,12 @@ async def complete(shell: Shell, keys: str = "") -> None:
 
 @pytest.mark.parametrize(
     ("keys", "condition"),
-    [("", "on-failure"), ("restart: always", "any"), ("deploy: {replicas: 1}", "any")],
+    [
+        ("", "on-failure"),
+        ("restart: always", "any"),
+        ("deploy: {replicas: 1}", "any"),
+        ("deploy: {resources: {limits: {memory: 64m}}}", "on-failure"),
+    ],
 )
 async def test_default_restart_condition(shell: Shell, keys: str, condition: str) -> None:
     await deploy(shell, SEEDED, keys)
@@ -113,8 +118,10 @@ async def test_stopped_server_is_named_by_a_deployment_that_does_not_wait(shell:
 async def test_rollback_to_a_release_of_the_previous_client_keeps_the_purpose(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def as_release_0_5(spec: Json, node: YamlNode, _dependencies: object) -> Json:
-        return with_compose_defaults(spec, node)
+    def as_release_0_5(
+        spec: Json, node: YamlNode, _dependencies: object, *, is_compose: bool
+    ) -> Json:
+        return with_compose_defaults(spec, node) if is_compose else spec
 
     with monkeypatch.context() as patch:
         patch.setattr("cluster.compose.stack.with_purpose", as_release_0_5)
@@ -142,7 +149,10 @@ async def test_completed_service_is_no_second_server(shell: Shell, scaled: str) 
 async def test_new_deploy_section_does_not_repeat_a_completed_service(shell: Shell) -> None:
     await complete(shell)
     section = "deploy: {labels: {a: b}}"
-    assert "`restart: on-failure`" in await deploy(shell, SEEDED, section, "--dry-run", code=1)
+    assert "`restart: on-failure`" in await deploy(shell, SEEDED, section, code=1)
+    assert not running(shell, "x_seed")
+    swarm = "deploy: {labels: {com.docker.stack.defaults: swarm}}"
+    assert "`restart: on-failure`" in await deploy(shell, SEEDED, swarm, "--dry-run", code=1)
     await deploy(shell, SEEDED, f"{section}, restart: on-failure")
     assert not running(shell, "x_seed")
 
@@ -171,3 +181,29 @@ async def test_server_that_completes_fails_the_deployment_and_can_be_rolled_back
     assert "`restart: always`" in await deploy(shell, SEEDED, broken, code=1)
     await shell.run("stack", "rollback", "x")
     assert running(shell, "x_seed")
+
+
+async def test_new_deploy_section_changes_only_what_it_says(shell: Shell) -> None:
+    await deploy(shell, SEEDED, "", "--detach")
+    before = specs(shell)["x_seed"]
+    output = await deploy(shell, SEEDED, "deploy: {labels: {a: b}}", "--detach")
+    after = specs(shell)["x_seed"]
+    assert (after.task, after.labels) == (before.task, before.labels | {"a": "b"})
+    assert "x_seed keeps Compose's defaults" in output
+
+    swarm = "deploy: {labels: {com.docker.stack.defaults: swarm}}"
+    assert "RestartPolicy.Condition: on-failure -> " in await deploy(shell, SEEDED, swarm)
+
+
+@pytest.mark.parametrize(
+    ("keys", "condition"),
+    [("deploy: {replicas: 1}", "any"), ("deploy: {mode: replicated-job}", "on-failure")],
+)
+async def test_resource_limit_keeps_swarms_defaults_except_after_a_job(
+    shell: Shell, keys: str, condition: str
+) -> None:
+    await deploy(shell, SEEDED, keys, "--detach")
+    if "job" in keys:
+        await end(shell, "x_seed")
+    await deploy(shell, SEEDED, "deploy: {resources: {limits: {memory: 64m}}}", "--detach")
+    assert specs(shell)["x_seed"].task.restart.condition is RestartCondition(condition)

@@ -173,8 +173,9 @@ async def test_unchanged_file_changes_no_service_of_the_old_client(
     output = await shell.run(*DEPLOY)
     assert specs(shell) == before
     assert "/key (x_db) stays 0:0 0444, as deployed" in output
+    assert "x_db keeps Swarm's defaults" in output
 
-    (label,) = set(re.findall("add `(.*)` to deploy.labels", output))
+    (label,) = set(re.findall("on this machine, add `(.*)` to deploy.labels", output))
     file.write_text(UPGRADED % f"labels: {{{label}}}")
     await shell.run(*DEPLOY)
     assert [it.mode for it in specs(shell)["x_db"].task.secrets] == [0o400]
