@@ -117,3 +117,31 @@ services:
     assert f"has data in {server}/old on node m1" in laptop.run(other, "stack", "deploy", status=1)
     laptop.run(server, "stack", "deploy")
     laptop.check("kept_db", has_data)
+
+
+def test_container_sees_its_files_and_variables_as_under_compose(
+    laptop: Laptop, tmp_path: Path
+) -> None:
+    (tmp_path / "empty").touch()
+    (tmp_path / "key").write_text("private")
+    (tmp_path / "key").chmod(0o400)
+    shutil.chown(tmp_path / "key", 1000, 1001)
+    (tmp_path / "compose.yaml").write_text("""
+name: seen
+services:
+  web:
+    image: nginx
+    environment: {TEXT: "{{range .}}{{.Message}}{{end}} {{.Task.Slot}}"}
+    volumes: ["./key:/key:ro", "./missing:/etc/nginx/conf.d"]
+    secrets: [key, empty]
+secrets: {key: {file: key}, empty: {file: empty}}
+""")
+    laptop.run(tmp_path, "stack", "deploy")
+    for script in (
+        'test "$(stat -c %u:%g:%a /key /run/secrets/key | uniq)" = 1000:1001:400',
+        "test -f /run/secrets/empty -a ! -s /run/secrets/empty",
+        'test -z "$(ls -A /etc/nginx/conf.d)"',
+        'test "$TEXT" = "{{range .}}{{.Message}}{{end}} 1"',
+    ):
+        laptop.check("seen_web", script)
+    laptop.remove("seen")
