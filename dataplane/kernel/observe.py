@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface, ip_network
 from pathlib import Path
+from typing import NamedTuple
 
 from dataplane.addressing import (
     NODE_INDEX_MAX,
@@ -44,6 +45,7 @@ from dataplane.plan import Peer, RemoteEndpoint, VirtualService
 from dataplane.state import (
     Base,
     EncryptionState,
+    IngressRules,
     NetworkState,
     NodeState,
     Port,
@@ -78,6 +80,7 @@ class _View:
     located: frozenset[tuple[int, str]]
     """The (interface index, MAC address) pairs of the FDB entries."""
     chains: list[tuple[int, str]]
+    """The (address family, name) pairs of the chains in hivewire's main table."""
     filter_chains: frozenset[str]
     """The chains of the table with the access policy or the anti-spoofing rules."""
     corrected: list[str]
@@ -87,12 +90,17 @@ class _View:
     @property
     def has_ipv6_table(self) -> bool:
         """Whether the namespace has an `ip6` table of hivewire's."""
-        return any(family == IPV6.number for family, _ in self.chains)
+        return self.has_table(IPV6.number)
+
+    def has_table(self, family_number: int) -> bool:
+        """Return whether the namespace has hivewire's table in a netfilter family."""
+        return any(family == family_number for family, _ in self.chains)
 
     def has_generation(self, digest: str, families: Iterable[Family] = (IPV4,)) -> bool:
         """Return whether exactly `families` have a table, each marked with the content digest."""
         numbers = {family.number for family in families}
-        is_marked = all((n, nft.generation_chain(digest)) in self.chains for n in numbers)
+        marker = nft.generation_chain(digest)
+        is_marked = all((number, marker) in self.chains for number in numbers)
         return is_marked and self.has_ipv6_table == (IPV6.number in numbers)
 
 
@@ -105,9 +113,19 @@ class _Views:
     sandboxes: dict[str, _View | None]
 
 
+class Observation(NamedTuple):
+    """The result of `observe`."""
+
+    state: NodeState
+    corrected: list[str]
+    """The names of the devices that were deleted, and of the sysctls that were reset."""
+    unreadable: dict[str, str]
+    """An error message for each sandbox that could not be read, by its ID."""
+
+
 def observe(
     directory: Path, desired: NodeState, kernel: KernelFeatures, skipped: Mapping[str, SandboxState]
-) -> tuple[NodeState, list[str], dict[str, str]]:
+) -> Observation:
     """Read the node's state from the kernel, deleting orphaned veths and correcting sysctls.
 
     Args:
@@ -117,82 +135,113 @@ def observe(
         kernel: The optional kernel features that are available.
         skipped: The sandboxes that must not be read, with the state to assume for each.
 
-    Returns:
-        The observed state, the names of the devices and sysctls that were corrected, and an error
-        message for each unreadable sandbox. Those are assumed to be in their desired state.
-
     Raises:
         OSError: If the namespace of the node or of a network cannot be read.
     """
-    services = {s.services for s in desired.sandboxes.values() if s.services is not None}
-    rendered = {found: vip_rules.render(found) for found in services}
     families = (IPV4,) if desired.base is None else node_families(desired.base)
     networks, _ = _read_views(directory, "n-", NETWORK_SYSCTLS, families)
     sandboxes, unreadable = _read_views(
         directory, "t-", SANDBOX_SYSCTLS, families, may_fail=desired.sandboxes, skipped=skipped
     )
-    views = _Views(_read_view(None, _node_sysctls(desired), families), networks, sandboxes)
-    node = views.node
-    wireguard_path = names.wireguard_path(directory)
-    wireguard = (
-        _read_view(wireguard_path, WIREGUARD_SYSCTLS) if is_namespace(wireguard_path) else None
-    )
+    node = _read_view(None, _node_sysctls(desired), families)
+    views = _Views(node, networks, sandboxes)
+    wireguard = None
+    if is_namespace(wireguard_path := names.wireguard_path(directory)):
+        wireguard = _read_view(wireguard_path, WIREGUARD_SYSCTLS)
+
+    state = _node_state(views, wireguard, desired, kernel)
+    state = _with_filters(state, views, desired, kernel)
+    if desired.rules is not None and _has_rules(node, desired.rules, kernel, families):
+        state = replace(state, rules=desired.rules)
+    # A sandbox that cannot be read is assumed to be correct, so that its task is left alone.
+    assumed = {**skipped, **{name: desired.sandboxes[name] for name in unreadable}}
+    state = replace(state, sandboxes={**state.sandboxes, **assumed})
+
+    corrected = _remove_strays(directory, views, state.sandboxes)
+    for view in (node, wireguard, *networks.values(), *sandboxes.values()):
+        if view is not None:
+            corrected += view.corrected
+    return Observation(state, corrected, unreadable)
+
+
+def _node_state(
+    views: _Views, wireguard: _View | None, desired: NodeState, kernel: KernelFeatures
+) -> NodeState:
+    """Return the observed state without the node's rules, source filters and policies.
+
+    An unusable namespace is left out if it is desired, so that the diff creates it again. Otherwise
+    it is listed, so that the diff removes it.
+    """
+    has_wireguard = wireguard is not None
     base = desired.base
-    if base is not None and base.is_encrypted and wireguard is None:
+    if base is not None and base.is_encrypted and not has_wireguard:
         base = None  # the ingress device's UDP socket is in a deleted WireGuard namespace
-    state = NodeState(
-        base=_base(node, base, has_egress_hook=kernel.has_egress_hook),
-        peers=_peers(node, desired.base, has_egress_hook=kernel.has_egress_hook),
-        networks={
-            name: _network(view, has_wireguard=wireguard is not None)
-            for name, view in views.networks.items()
-            if _is_usable(view, names.NETWORK_BRIDGE) or name not in desired.networks
-        },
-        sandboxes={
-            name: _sandbox(name, views, desired.sandboxes.get(name), rendered)
-            for name, view in views.sandboxes.items()
-            if _is_usable(view, "lo") or name not in desired.sandboxes
-        },
+    networks = {
+        name: _network(view, has_wireguard=has_wireguard)
+        for name, view in views.networks.items()
+        if _is_usable(view, names.NETWORK_BRIDGE) or name not in desired.networks
+    }
+    # Many sandboxes have the same services, whose rules are rendered only once.
+    distinct = {it.services for it in desired.sandboxes.values() if it.services is not None}
+    rendered = {services: vip_rules.render(services) for services in distinct}
+    sandboxes = {
+        name: _sandbox(name, views, desired.sandboxes.get(name), rendered)
+        for name, view in views.sandboxes.items()
+        if _is_usable(view, "lo") or name not in desired.sandboxes
+    }
+    return NodeState(
+        base=_base(views.node, base, has_egress_hook=kernel.has_egress_hook),
+        peers=_peers(views.node, desired.base, has_egress_hook=kernel.has_egress_hook),
+        networks=networks,
+        sandboxes=sandboxes,
         rules=None,
         encryption=None if wireguard is None else _encryption(wireguard, desired.encryption),
         is_observed=True,
     )
-    state = _with_filters(state, views, desired, kernel)
-    rules = desired.rules
-    if rules is not None:
-        digest = ingress_rules.render(rules, kernel).digest
-        has_egress = not kernel.has_egress_hook or any(f == _NFPROTO_NETDEV for f, _ in node.chains)
-        has_shadow_table = any(family == _NFPROTO_INET for family, _ in node.chains)
-        if node.has_generation(digest, families) and has_egress and has_shadow_table:
-            state = replace(state, rules=rules)
-    assumed = {**skipped, **{name: desired.sandboxes[name] for name in unreadable}}
-    state = replace(state, sandboxes={**state.sandboxes, **assumed})
-    strays = _remove_strays(directory, views, state.sandboxes)
-    all_views = (node, wireguard, *networks.values(), *sandboxes.values())
-    corrected = [name for view in all_views if view is not None for name in view.corrected]
-    return state, [*strays, *corrected], unreadable
+
+
+def _has_rules(
+    node: _View, rules: IngressRules, kernel: KernelFeatures, families: Iterable[Family]
+) -> bool:
+    """Return whether all of the node's tables exist, with the digest of `rules`."""
+    is_current = node.has_generation(ingress_rules.render(rules, kernel).digest, families)
+    # The digest is checked only in the IP families, and another program may delete any one table.
+    lacks_egress_table = kernel.has_egress_hook and not node.has_table(_NFPROTO_NETDEV)
+    has_shadow_table = node.has_table(_NFPROTO_INET)
+    return is_current and has_shadow_table and not lacks_egress_table
 
 
 def _with_filters(
     state: NodeState, views: _Views, desired: NodeState, kernel: KernelFeatures
 ) -> NodeState:
     """Return `state` with the source filters of its networks and the policies of its sandboxes."""
-    networks, sandboxes = dict(state.networks), dict(state.sandboxes)
+    networks = dict(state.networks)
     for name in networks.keys() & desired.networks.keys():
-        view, found = views.networks[name], desired.networks[name].source_filter
-        if kernel.has_bridge_filter or (found is not None and found.is_required):
-            found = filters.observed_filter(view.filter_chains if view else (), found)
-        networks[name] = replace(networks[name], source_filter=found)
-    restricted = egress.installed_chains()
+        source_filter = desired.networks[name].source_filter
+        is_required = source_filter is not None and source_filter.is_required
+        # An optional filter that the kernel cannot have counts as installed, or every check would
+        # try to repair it.
+        if kernel.has_bridge_filter or is_required:
+            chains = _filter_chains(views.networks[name])
+            source_filter = filters.observed_filter(chains, source_filter)
+        networks[name] = replace(networks[name], source_filter=source_filter)
+    sandboxes = dict(state.sandboxes)
+    egress_chains = egress.installed_chains()
     for name in sandboxes.keys() & desired.sandboxes.keys():
-        view, policy = views.sandboxes[name], desired.sandboxes[name].policy
-        policy = filters.observed_policy(view.filter_chains if view else (), policy)
-        rules = egress.observed(name, restricted.get(name, ()), desired.sandboxes[name].egress)
-        sandboxes[name] = replace(sandboxes[name], policy=policy, egress=rules)
+        wanted = desired.sandboxes[name]
+        policy = filters.observed_policy(_filter_chains(views.sandboxes[name]), wanted.policy)
+        egress_state = egress.observed(name, egress_chains.get(name, ()), wanted.egress)
+        sandboxes[name] = replace(sandboxes[name], policy=policy, egress=egress_state)
     return replace(state, networks=networks, sandboxes=sandboxes)
 
 
+def _filter_chains(view: _View | None) -> frozenset[str]:
+    return frozenset() if view is None else view.filter_chains
+
+
 def _read_view(path: Path | None, sysctls: Sysctls, families: Iterable[Family] = (IPV4,)) -> _View:
+    """Correct the sysctls of a pinned namespace, or with None the node's, and read it."""
+
     def read() -> _View:
         corrected = correct_sysctls(sysctls)  # first, because `disable_ipv6` deletes addresses
         with Channel() as channel:
@@ -269,58 +318,77 @@ def _is_usable(view: _View | None, device: str) -> bool:
 
 
 def _base(node: _View, desired: Base | None, *, has_egress_hook: bool) -> Base | None:
+    """Return `desired` if all of it exists, None if nothing does, and otherwise the sentinel."""
     bridge = node.links.get(names.GATEWAY_DEVICE)
     device = node.links.get(names.INGRESS_DEVICE)
     if bridge is None and device is None and not node.chains:
         return None
     if bridge is None or device is None or desired is None:
         return _BROKEN_BASE
+    is_bridge_ready = bridge.is_up and bridge.mtu == desired.mtu
+    is_device_ready = device.is_up and is_ingress_device(device, desired)
+    has_leftover_ipv6 = desired.pool6 is None and node.has_ipv6_table
+    if not is_bridge_ready or not is_device_ready or has_leftover_ipv6:
+        return _BROKEN_BASE
+
     index, pool = desired.index, desired.pool
-    held = {(address.index, address.address) for address in node.addresses}
-    returning = {(r.index, r.via) for r in node.routes if r.table == names.ROUTE_TABLE}
+    addresses = {(address.index, address.address) for address in node.addresses}
+    return_hops = {(it.index, it.via) for it in node.routes if it.table == names.ROUTE_TABLE}
     rules = {(rule.family, rule.mark, rule.table) for rule in node.rules}
-    is_complete = (
-        bridge.is_up
-        and device.is_up
-        and bridge.mtu == desired.mtu
-        and is_ingress_device(device, desired)
-        and all(
-            (bridge.index, family.pooled(gateway_address(index, pool))) in held
-            and (device.index, family.pooled(ingress_address(index, pool))) in held
-            and (device.index, family.return_hop(pool)) in returning
-            and (device.index, family.return_hop(pool), names.RETURN_MAC) in node.permanent
-            and (not has_egress_hook or (family.number, names.MARK, names.ROUTE_TABLE) in rules)
-            for family in node_families(desired)
-        )
-        and (IPV4.number, names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
-        and any(it.table == names.PROXY_ROUTE_TABLE and _is_default(it) for it in node.routes)
-        and (desired.pool6 is not None or not node.has_ipv6_table)
-    )
-    return desired if is_complete else _BROKEN_BASE
+    for family in node_families(desired):
+        has_gateway = (bridge.index, family.pooled(gateway_address(index, pool))) in addresses
+        has_ingress = (device.index, family.pooled(ingress_address(index, pool))) in addresses
+        # Without the return path, replies would not go back through the node that the client used.
+        hop = family.return_hop(pool)
+        is_hop_routed = (device.index, hop) in return_hops
+        is_hop_resolved = (device.index, hop, names.RETURN_MAC) in node.permanent
+        # Without the egress hook, each peer has a rule of its own instead (see `_peers`).
+        has_rule = not has_egress_hook or (family.number, names.MARK, names.ROUTE_TABLE) in rules
+        if not (has_gateway and has_ingress and is_hop_routed and is_hop_resolved and has_rule):
+            return _BROKEN_BASE
+
+    # Replies to the transparent proxy's connections are addressed to its clients.
+    has_proxy_rule = (IPV4.number, names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
+    proxy_routes = (route for route in node.routes if route.table == names.PROXY_ROUTE_TABLE)
+    has_proxy_route = any(map(_is_default, proxy_routes))
+    return desired if has_proxy_rule and has_proxy_route else _BROKEN_BASE
 
 
 def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozenset[Peer]:
+    """Return the peers in the ingress device's FDB. An incomplete one has the address 0.0.0.0."""
     device = node.links.get(names.INGRESS_DEVICE)
     if device is None or base is None:
         return frozenset()
-    routed = {(r.destination, r.via) for r in node.routes if r.index == device.index}
-    returning = {(rt.family_of(r.destination), r.table) for r in node.routes if _is_default(r)}
-    returning &= {(rule.family, rule.table) for rule in node.rules}
+    routes = {(it.destination, it.via) for it in node.routes if it.index == device.index}
+    defaults = (route for route in node.routes if _is_default(route))
+    tables_with_default = {(rt.family_of(route.destination), route.table) for route in defaults}
+    return_tables = tables_with_default & {(rule.family, rule.table) for rule in node.rules}
+
+    def is_complete(index: int, mac: str, family: Family) -> bool:
+        hop = family.node_hop(index, base.pool)
+        is_routed = (family.node_subnet(index, base.pool), hop) in routes
+        is_resolved = (device.index, hop, mac) in node.permanent
+        # With the egress hook, one table returns the replies to all peers (see `_base`).
+        own_table = (family.number, names.PEER_ROUTE_TABLE_BASE + index)
+        has_return_path = has_egress_hook or own_table in return_tables
+        return is_routed and is_resolved and has_return_path
+
     found: set[Peer] = set()
     for entry in node.forwarding:
         if entry.index != device.index or entry.address is None:
             continue
-        index = int(entry.mac.replace(":", ""), 16) & 0xFFFF
-        if not 1 <= index <= NODE_INDEX_MAX or ingress_mac(index) != entry.mac:
+        index = _node_index(entry.mac)
+        if index is None:
             continue
-        is_complete = all(
-            (has_egress_hook or (family.number, names.PEER_ROUTE_TABLE_BASE + index) in returning)
-            and (family.node_subnet(index, base.pool), family.node_hop(index, base.pool)) in routed
-            and (device.index, family.node_hop(index, base.pool), entry.mac) in node.permanent
-            for family in node_families(base)
-        )
-        found.add(Peer(index, entry.address if is_complete else _UNSPECIFIED))
+        is_ready = all(is_complete(index, entry.mac, family) for family in node_families(base))
+        found.add(Peer(index, entry.address if is_ready else _UNSPECIFIED))
     return frozenset(found)
+
+
+def _node_index(mac: str) -> int | None:
+    """Return the index of the node whose ingress device has a MAC address, if there is one."""
+    index = int(mac.replace(":", ""), 16) & 0xFFFF
+    return index if 1 <= index <= NODE_INDEX_MAX and ingress_mac(index) == mac else None
 
 
 def _is_default(route: dumps.Route) -> bool:
@@ -328,12 +396,9 @@ def _is_default(route: dumps.Route) -> bool:
 
 
 def _encryption(view: _View, desired: EncryptionState | None) -> EncryptionState:
-    is_complete = (
-        desired is not None
-        and _is_usable(view, names.WIREGUARD_DEVICE)
-        and view.has_generation(encryption_rules.digest(desired))
-    )
-    return desired if desired is not None and is_complete else _BROKEN_ENCRYPTION
+    if desired is None or not _is_usable(view, names.WIREGUARD_DEVICE):
+        return _BROKEN_ENCRYPTION
+    return desired if view.has_generation(encryption_rules.digest(desired)) else _BROKEN_ENCRYPTION
 
 
 def _network(view: _View | None, *, has_wireguard: bool) -> NetworkState:
@@ -347,7 +412,16 @@ def _network(view: _View | None, *, has_wireguard: bool) -> NetworkState:
         return NetworkState(None)  # its UDP socket is in a deleted WireGuard namespace
     segment = Segment(tunnel.vni, tunnel.mtu, tunnel.tunnel, tunnel.port)
     if tunnel.master != bridge.index or not tunnel.is_up:
-        segment = replace(segment, mtu=0)
+        segment = replace(segment, mtu=0)  # never desired, so the diff repairs the device
+    return NetworkState(segment, _remotes(view, tunnel))
+
+
+def _remotes(view: _View, tunnel: dumps.Link) -> frozenset[RemoteEndpoint]:
+    """Return the remote endpoints of a VXLAN device.
+
+    Each consists of a neighbor entry (IP to MAC address) and an FDB entry (MAC address to node). If
+    one is missing, its address is 0.0.0.0, so that the diff removes or completes the other.
+    """
     tunnels = {
         entry.mac: entry.address
         for entry in view.forwarding
@@ -366,7 +440,7 @@ def _network(view: _View | None, *, has_wireguard: bool) -> NetworkState:
         for mac, address in tunnels.items()
         if mac not in resolved
     }
-    return NetworkState(segment, frozenset(remotes))
+    return frozenset(remotes)
 
 
 def _sandbox(
@@ -375,6 +449,7 @@ def _sandbox(
     desired: SandboxState | None,
     rendered: _RenderedServices,
 ) -> SandboxState:
+    """Return a sandbox's interfaces and VIP rules. "far" is a veth's end outside the sandbox."""
     view = views.sandboxes[name]
     if view is None:
         return SandboxState()
@@ -387,11 +462,12 @@ def _sandbox(
             continue
         number = int(match[1])
         far = names.port_name(name, number)
-        if any(far in other.links for other in outside):  # otherwise, the task has created it
-            expected = None if desired is None else desired.interfaces.get(number)
-            found = _interface(view, link, far, views)
-            found = _with_ipv6(found, expected, view, link, far=far, node=views.node)
-            interfaces[number] = _with_routes(found, expected, view, link)
+        if not any(far in other.links for other in outside):
+            continue  # the task has created this device itself
+        expected = None if desired is None else desired.interfaces.get(number)
+        found = _interface(view, link, far, views)
+        found = _with_ipv6(found, expected, view, link, far=far, node=views.node)
+        interfaces[number] = _with_routes(found, expected, view, link)
     return SandboxState(interfaces, _services(view, desired, rendered))
 
 
@@ -401,13 +477,13 @@ def _with_default_routes(view: _View) -> _View:
     A missing one is still repaired, because a container that restarts keeps its sandbox.
     """
     main = {route.destination for route in view.routes if route.table == rt.RT_TABLE_MAIN}
-    routes = [
-        dumps.Route(rt.RT_TABLE_MAIN, default, index, via)
-        for default in main.intersection(rt.DEFAULT_ROUTES.values())
-        for index, via, mac in view.permanent
-        if via is not None and via in default and mac == names.UPLINK_MAC
-    ]
-    return replace(view, routes=[*routes, *view.routes])
+    assumed: list[dumps.Route] = []
+    for default in main.intersection(rt.DEFAULT_ROUTES.values()):
+        for index, address, mac in view.permanent:
+            is_gateway = mac == names.UPLINK_MAC
+            if is_gateway and address is not None and address in default:  # of the same family
+                assumed.append(dumps.Route(rt.RT_TABLE_MAIN, default, index, address))
+    return replace(view, routes=[*assumed, *view.routes])
 
 
 def _with_routes(
@@ -424,6 +500,7 @@ def _with_routes(
 def _services(
     view: _View, desired: SandboxState | None, rendered: _RenderedServices
 ) -> tuple[VirtualService, ...] | None:
+    """Return the desired services if the sandbox has their rules, and otherwise None."""
     services = None if desired is None else desired.services
     if services is None:
         return None
@@ -432,7 +509,8 @@ def _services(
 
 
 def _interface(view: _View, link: dumps.Link, far: str, views: _Views) -> Port | Uplink:
-    address = next((a for a in view.addresses if a.index == link.index), None)
+    """Return an interface as a port if its far end is on a network's bridge, or else an uplink."""
+    address = next((it for it in view.addresses if it.index == link.index), None)
     if address is None or isinstance(address.address, IPv6Address) or not link.is_up:
         return _BROKEN
     for network, other in views.networks.items():
@@ -446,7 +524,9 @@ def _uplink(
     view: _View, link: dumps.Link, address: Address, far_name: str, node: _View
 ) -> Port | Uplink:
     far = node.links.get(far_name)
-    if far is None or far.peer != link.index or not far.is_up or far.group != names.INSIDE_GROUP:
+    if far is None or far.peer != link.index:
+        return _BROKEN
+    if not far.is_up or far.group != names.INSIDE_GROUP:  # the node's rules match on the group
         return _BROKEN
     via = _default_gateway(view, link, address, far, node)
     return _BROKEN if via is None else Uplink(address, via, link.mtu)
@@ -456,9 +536,10 @@ def _default_gateway(
     view: _View, link: dumps.Link, address: Address, far: dumps.Link, node: _View
 ) -> Address | None:
     """Return an uplink's gateway in the family of `address`, if both ends are set up for it."""
-    if (far.index, ip_network(address)) not in {(r.index, r.destination) for r in node.routes}:
-        return None
-    if (far.index, address, link.mac) not in node.permanent:
+    node_routes = {(route.index, route.destination) for route in node.routes}
+    is_routed_by_node = (far.index, ip_network(address)) in node_routes
+    is_resolved_by_node = (far.index, address, link.mac) in node.permanent
+    if not is_routed_by_node or not is_resolved_by_node:
         return None
     default = rt.DEFAULT_ROUTES[rt.family_of(address)]
     for route in view.routes:
@@ -493,15 +574,14 @@ def _with_ipv6(
 
 
 def _is_connected(view: _View, far: str, near: dumps.Link) -> bool:
-    link, master = view.links.get(far), view.links.get(names.NETWORK_BRIDGE)
-    return (
-        link is not None
-        and master is not None
-        and link.is_up
-        and link.master == master.index
-        and link.peer == near.index
-        and (link.index, near.mac) in view.located
-    )
+    """Return whether the sandbox's device `near` is attached to the bridge of a network."""
+    link = view.links.get(far)
+    bridge = view.links.get(names.NETWORK_BRIDGE)
+    if link is None or bridge is None:
+        return False
+    is_on_bridge = link.is_up and link.master == bridge.index
+    has_fdb_entry = (link.index, near.mac) in view.located
+    return is_on_bridge and link.peer == near.index and has_fdb_entry
 
 
 def _node_sysctls(desired: NodeState) -> Sysctls:
@@ -518,7 +598,10 @@ def _node_sysctls(desired: NodeState) -> Sysctls:
 
 
 def _remove_strays(directory: Path, views: _Views, found: Mapping[str, SandboxState]) -> list[str]:
-    known = {port for name, it in found.items() for port in names.port_names(name, it.interfaces)}
+    """Delete the veths that belong to no interface of the `found` sandboxes, and name them."""
+    known: set[str] = set()
+    for name, sandbox in found.items():
+        known.update(names.port_names(name, sandbox.interfaces))
     removed = _remove_ports(None, views.node, known)
     for name, view in views.networks.items():
         if view is not None:
