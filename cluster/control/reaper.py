@@ -49,20 +49,29 @@ def orphan_tasks(snapshot: Snapshot, now: float) -> list[Change]:
 
     `now` is the Unix time in seconds.
     """
-    long_down = {node.id for node in snapshot.nodes.values() if _is_long_down(node, now)}
+    changes = _on_removed_nodes(snapshot, now)
     error = "the node has been down for too long"
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error=error)
-    groups = (*sorted(long_down), None) if long_down else ()
-    return _on_removed_nodes(snapshot, now) + [
-        ReportStatus(task.id, task.node, replace(status, run=task.status.run))
-        for group in groups
-        for task in snapshot.tasks.by_node.get(group, NO_TASKS).values()
-        if task.node in long_down
-        and not is_ended(task.status.state)
-        and not needs_confirmed_stop(snapshot, task)
-        and not is_attached(task)
-        and not _has_restart_policy(task)
-    ]
+    long_down = {node.id for node in snapshot.nodes.values() if _is_long_down(node, now)}
+    if not long_down:
+        return changes
+    # The group None has the unassigned tasks. Those of global services already name their node.
+    for group in (*sorted(long_down), None):
+        for task in snapshot.tasks.by_node.get(group, NO_TASKS).values():
+            if task.node in long_down and _may_be_orphaned(snapshot, task):
+                of_run = replace(status, run=task.status.run)
+                changes.append(ReportStatus(task.id, task.node, of_run))
+    return changes
+
+
+def _may_be_orphaned(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a timer may end a task whose node is down."""
+    return (
+        not is_ended(task.status.state)
+        and not needs_confirmed_stop(snapshot, task)  # its successor would be a second writer
+        and not is_attached(task)  # nothing would re-create a guest
+        and not _has_restart_policy(task)  # its node starts it again, with the same addresses
+    )
 
 
 def end_unassigned_tasks(snapshot: Snapshot, now: float) -> list[Change]:
@@ -84,14 +93,16 @@ def may_run_orphans(snapshot: Snapshot, node: Node, now: float) -> bool:
 
     An update of the node restarts its day, so the remaining orphans are checked too.
     """
-    states = (task.status.state for task in snapshot.tasks.values() if task.node == node.id)
-    return _is_long_down(node, now) or (
-        node.state is NodeState.DOWN and TaskState.ORPHANED in states
-    )
+    if node.state is not NodeState.DOWN:
+        return False
+    tasks = (task for task in snapshot.tasks.values() if task.node == node.id)
+    return _is_long_down(node, now) or any(it.status.state is TaskState.ORPHANED for it in tasks)
 
 
 def _is_long_down(node: Node, now: float) -> bool:
-    return node.state is NodeState.DOWN and bool(node.meta.updated_at) and _orphaned_at(node) <= now
+    """Return whether a node has been DOWN, without any update, for `ORPHANED_AFTER_S`."""
+    has_timestamp = bool(node.meta.updated_at)  # a missing one must not count as very old
+    return node.state is NodeState.DOWN and has_timestamp and _orphaned_at(node) <= now
 
 
 def _has_restart_policy(task: Task) -> bool:
@@ -101,9 +112,11 @@ def _has_restart_policy(task: Task) -> bool:
 def _on_removed_nodes(snapshot: Snapshot, now: float) -> list[Change]:
     """Orphan the tasks whose assignment was committed after the removal of their node."""
     status = TaskStatus(TaskState.ORPHANED, now, "task was orphaned", error="the node was removed")
+    # The key None holds the unassigned tasks.
+    removed = [node for node in snapshot.tasks.by_node.keys() - snapshot.nodes.keys() if node]
     return [
         ReportStatus(task.id, node, status)
-        for node in sorted(filter(None, snapshot.tasks.by_node.keys() - snapshot.nodes.keys()))
+        for node in sorted(removed)
         for task in snapshot.tasks.by_node[node].values()
         if may_be_running(task)
     ]
@@ -125,8 +138,9 @@ def delete_tasks(snapshot: Snapshot, services: Iterable[ServiceId] | None = None
 
 def next_wakeup(snapshot: Snapshot, now: float) -> float | None:
     """Return the seconds from Unix time `now` until a DOWN node's tasks are orphaned, or None."""
-    due = [_orphaned_at(n) - now for n in snapshot.nodes.values() if n.state is NodeState.DOWN]
-    return min((delay for delay in due if delay > 0), default=None)
+    down = (node for node in snapshot.nodes.values() if node.state is NodeState.DOWN)
+    delays_s = (_orphaned_at(node) - now for node in down)
+    return min((delay_s for delay_s in delays_s if delay_s > 0), default=None)
 
 
 def _orphaned_at(node: Node) -> float:
@@ -136,21 +150,21 @@ def _orphaned_at(node: Node) -> float:
 def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
     """Return the tasks of a service that can be deleted."""
     tasks = snapshot.tasks.by_service.get(service_id, NO_TASKS).values()
-    container = snapshot.tasks.get(TaskId(service_id))
+    container = snapshot.tasks.get(TaskId(service_id))  # a container is indexed under its own ID
     if container is not None and is_standalone(container) and container.node not in snapshot.nodes:
         return (container,)  # if it was created after its node's removal, it would never end
-    if all(should_run(t) and not is_ended(t.status.state) for t in tasks):
+    if all(should_run(task) and not is_ended(task.status.state) for task in tasks):
         return ()  # fast path for the common case
-    cluster, service = snapshot.cluster, snapshot.services.get(service_id)
-    limit = cluster.spec.task_history_limit if cluster else TASK_HISTORY_LIMIT
     found: dict[TaskId, Task] = {}
     for task in tasks:
-        is_over = task.desired_state >= TaskState.REMOVE or _is_auto_removed(task)
-        if is_ended(task.status.state) and is_over:
+        is_unwanted = task.desired_state >= TaskState.REMOVE or _is_auto_removed(task)
+        if is_ended(task.status.state) and is_unwanted:
             found[task.id] = task
+    service = snapshot.services.get(service_id)
     if service is not None:
+        limit = snapshot.cluster.spec.task_history_limit if snapshot.cluster else TASK_HISTORY_LIMIT
         for slot in slots_of(tasks).values():
-            found |= {t.id: t for t in _surplus_history(snapshot, slot, service, limit)}
+            found |= {task.id: task for task in _surplus_history(snapshot, slot, service, limit)}
     return found.values()
 
 
@@ -165,24 +179,36 @@ def _surplus_history(
     snapshot: Snapshot, slot: Slot, service: Service, limit: int
 ) -> Sequence[Task]:
     """Return the ended tasks of `slot` that exceed the history limit or belong to deleted nodes."""
-    ended = [t for t in slot.tasks[:-1] if is_ended(t.status.state)]
-    orphans = [
-        t for t in ended if t.status.state is TaskState.ORPHANED and t.node not in snapshot.nodes
+    # The newest task is never surplus: its state decides whether the replica is restarted.
+    history = [task for task in slot.tasks[:-1] if is_ended(task.status.state)]
+    of_deleted_nodes = [
+        task
+        for task in history
+        if task.status.state is TaskState.ORPHANED and task.node not in snapshot.nodes
     ]
     if limit < 0:
-        return orphans
-    is_newest_ended = is_ended(slot.newest.status.state)
-    needed = max(limit, history_needed(service.spec.task.restart)) - is_newest_ended
-    count = max(0, len(ended) - max(0, needed))
-    has_kept_failure = any(map(_has_crashed, (*ended[count:], slot.newest)))
-    first = _first_crash(slot) if limit and count and has_kept_failure else None
-    return orphans + [task for task in ended[:count] if task is not first]
+        return of_deleted_nodes
+
+    # Deleting the tasks from which restart attempts are counted would allow further attempts.
+    kept_count = max(limit, history_needed(service.spec.task.restart))
+    if is_ended(slot.newest.status.state):
+        kept_count = max(0, kept_count - 1)  # it is a part of the history too
+    surplus_count = max(0, len(history) - kept_count)
+    surplus = history[:surplus_count]
+    kept = (*history[surplus_count:], slot.newest)
+
+    # While a crash loop is visible, keep its first failure. A limit of 0 asks for no history.
+    if limit > 0 and surplus and any(map(_has_crashed, kept)):
+        first = _first_crash(slot)
+        surplus = [task for task in surplus if task is not first]
+    return of_deleted_nodes + surplus
 
 
 def _first_crash(slot: Slot) -> Task:
     """Return the task that began the latest crash loop of a slot in which a task has crashed."""
-    first, *earlier = filter(_has_crashed, reversed(slot.tasks))
+    first, *earlier = filter(_has_crashed, reversed(slot.tasks))  # from the newest to the oldest
     for task in earlier:
+        # A crash after a stable run or after an update has a cause of its own.
         was_stable = 0 < first.serving_since <= first.status.timestamp - STABLE_RUN_S
         if was_stable or task.spec != first.spec:
             break
