@@ -45,30 +45,41 @@ def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistor
     """
     if before is None or before.node is None or before.spec.image != spec.image:
         return None
-    old, node, state = before.history or SlotHistory(), before.node, before.status.state
-    is_rejected = state is TaskState.REJECTED
-    has_run = not is_rejected and (before.serving_since > 0 or state in SELF_TERMINATED)
-    good = node if has_run else old.last_good_node
+    old = before.history or SlotHistory()
+    last_good_node = before.node if _has_run(before) else old.last_good_node
     if before.spec != spec:
-        return SlotHistory(good)
-    if not should_run(before) or not is_ended(state):
-        return SlotHistory(good, attempts=_attempts_after(before, now))
-    since = now - FAILURES_WINDOW_S
-    failures = [at for at in old.failures if at > since and node == old.last_good_node]
-    if state is TaskState.FAILED:
+        return SlotHistory(last_good_node)  # the new spec may have removed the cause of failures
+    attempts = _attempts_after(before, now)
+    has_ended_by_itself = should_run(before) and is_ended(before.status.state)
+    if not has_ended_by_itself:
+        return SlotHistory(last_good_node, attempts=attempts)  # a move is nobody's failure
+
+    window_start = now - FAILURES_WINDOW_S
+    # The recorded failures are those on the last good node, and say nothing about another one.
+    is_same_node = before.node == old.last_good_node
+    failures = [at for at in old.failures if at > window_start] if is_same_node else []
+    if before.status.state is TaskState.FAILED:
         failures.append(now)
-    was_stable = has_run and creation_time(before) < since
-    avoided = [] if was_stable else [it for it in old.avoided_nodes if it != node]
-    if is_rejected or len(failures) >= FAILURES_MAX:
-        avoided.append(node)
+    # After a stable run, the other nodes get a new chance.
+    was_stable = _has_run(before) and creation_time(before) < window_start
+    avoided = [] if was_stable else [node for node in old.avoided_nodes if node != before.node]
+    if before.status.state is TaskState.REJECTED or len(failures) >= FAILURES_MAX:
+        avoided.append(before.node)  # the node that has failed last is tried last
         failures.clear()
     return SlotHistory(
-        last_good_node=good,
+        last_good_node=last_good_node,
         is_restart=True,
         avoided_nodes=tuple(avoided[-AVOIDED_NODES_MAX:]),
         failures=tuple(failures),
-        attempts=_attempts_after(before, now),
+        attempts=attempts,
     )
+
+
+def _has_run(task: Task) -> bool:
+    """Return whether a task's process was started, which proves that its node has the image."""
+    if task.status.state is TaskState.REJECTED:
+        return False
+    return task.serving_since > 0 or task.status.state in SELF_TERMINATED
 
 
 def avoided_nodes(task: Task) -> tuple[NodeId, ...]:
@@ -81,10 +92,13 @@ def preferred_nodes(snapshot: Snapshot, task: Task) -> list[frozenset[NodeId]]:
     history = task.history
     if history is None or not history.is_restart or task.node is not None:
         return []
+    choices: list[set[NodeId]] = []
     good = snapshot.nodes.get(history.last_good_node) if history.last_good_node else None
-    is_usable = good is not None and Condition.DISK_PRESSURE not in good.description.conditions
-    choices = [{good.id}] if good and is_usable else []
-    if len(history.avoided_nodes) >= AVOIDED_NODES_BEFORE_COLOCATION:
+    # On a nearly full disk, the replica might only fail again.
+    if good is not None and Condition.DISK_PRESSURE not in good.description.conditions:
+        choices.append({good.id})
+    may_lack_image = len(history.avoided_nodes) >= AVOIDED_NODES_BEFORE_COLOCATION
+    if may_lack_image:
         running = snapshot.tasks.by_service[task.service].derive(_running_images)
         choices.append({node for node, image in running if image == task.spec.image})
     return [frozenset(nodes).difference(history.avoided_nodes) for nodes in choices]
@@ -92,10 +106,13 @@ def preferred_nodes(snapshot: Snapshot, task: Task) -> list[frozenset[NodeId]]:
 
 def slot_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
     """Return the nodes that are known to run, or to have run, the same replica as `task`."""
-    by_slot = snapshot.tasks.by_service.get(task.service, NO_TASKS).derive(_nodes_by_slot)
-    recorded = (task.node, task.history.last_good_node if task.history else None)
-    others = by_slot.get(task.slot, ()) if task.slot else ()
-    return {node for node in (*recorded, *others) if node}
+    nodes = [task.node]
+    if task.history:
+        nodes.append(task.history.last_good_node)
+    if task.slot:  # all tasks of a global service have slot 0, but are different replicas
+        by_slot = snapshot.tasks.by_service.get(task.service, NO_TASKS).derive(_nodes_by_slot)
+        nodes += by_slot.get(task.slot, ())
+    return {node for node in nodes if node}
 
 
 def _nodes_by_slot(tasks: Group) -> dict[int, set[NodeId | None]]:
@@ -106,11 +123,15 @@ def _nodes_by_slot(tasks: Group) -> dict[int, set[NodeId | None]]:
 
 
 def _attempts_after(before: Task, now: float) -> tuple[float, ...]:
-    attempts = [*(before.history.attempts if before.history else ()), *before.status.attempts]
+    """Return the Unix times of the latest restart attempts that a slot's policy counts."""
+    limit = min(before.spec.restart.attempts_max, ATTEMPTS_RECORDED_MAX)
+    if not limit:
+        return ()  # the policy allows any number
+    attempts = list(before.history.attempts) if before.history else []
+    attempts += before.status.attempts  # the restarts that its node has made on its own
     if before.status.state in SELF_TERMINATED:
         attempts.append(now)
-    limit = min(before.spec.restart.attempts_max, ATTEMPTS_RECORDED_MAX)
-    return tuple(attempts[-limit:]) if limit else ()
+    return tuple(attempts[-limit:])
 
 
 def _running_images(tasks: Group) -> set[tuple[NodeId, str]]:
