@@ -33,7 +33,10 @@ PreferredNodes = Mapping[Balance, frozenset[NodeId]]
 _Members = tuple[
     list[Endpoint], list[Endpoint], frozenset[NodeId], Mapping[ServiceId, DirectoryEntry]
 ]
-"""A group's share of the arguments `endpoints`, `stranded`, `avoided` and `directory`."""
+"""A group's share of the arguments `endpoints`, `stranded`, `avoided` and `directory`.
+
+Every plan builds one for each service, and an instance of a class would cost several times more.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +50,9 @@ class Group:
     draining: Sequence[TaskId]
     """The tasks that their nodes are draining."""
     owners: frozenset[NodeId]
+    """The nodes of `endpoints` and `stranded`."""
     claims: frozenset[Hashable]
+    """The addresses, ports and names that the group mentions (see `_claims`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,32 +87,37 @@ def plan_scope(
         avoided: The nodes that may have failed.
         directory: The names and VIP of each service.
     """
-    live, left_behind = _by_service(endpoints), _by_service(stranded)
+    live_by_service = _by_service(endpoints)
+    stranded_by_service = _by_service(stranded)
 
-    def members(key: GroupKey, found: list[Endpoint], left: list[Endpoint]) -> _Members:
-        failing = avoided and avoided & {it.owner for it in found}
-        return found, left, failing, directory and subset(directory, key)
+    def members(key: GroupKey) -> _Members:
+        own_live: list[Endpoint] = []
+        own_stranded: list[Endpoint] = []
+        for service in key:
+            own_live += live_by_service[service]
+            own_stranded += stranded_by_service[service]
+        # Pass on only what concerns the group, so that other changes do not plan it again.
+        own_avoided = avoided & {it.owner for it in own_live} if avoided else avoided
+        own_entries = subset(directory, key) if directory else directory
+        return own_live, own_stranded, own_avoided, own_entries
 
-    alone: dict[GroupKey, _Members] = {
-        (service,): members((service,), live[service], left_behind[service])
-        for service in {*live, *left_behind, *directory}
-    }
+    # Plan each service alone, which also yields its claims.
+    services = {*live_by_service, *stranded_by_service, *directory}
+    alone: dict[GroupKey, _Members] = {(service,): members((service,)) for service in services}
     groups = {**memo.each("alone", _group, alone, preferred, network)}
+    # Plan the services with common claims again, together. There usually are none.
     joined: dict[GroupKey, _Members] = {}
     for key in _overlapping(groups):
         for service in key:
-            del groups[service,]
-        found, left = (
-            [it for service in key for it in each[service]] for each in (live, left_behind)
-        )
-        joined[key] = members(key, found, left)
+            del groups[(service,)]
+        joined[key] = members(key)
     groups |= memo.each("joined", _group, joined, preferred, network)
     return Scope(
-        groups,
-        [endpoint for it in groups.values() for endpoint in it.endpoints],
-        [task for it in groups.values() for task in it.draining],
-        sum([it.resolved.conflicts for it in groups.values()]),
-        frozenset[NodeId]().union(*[it.owners for it in groups.values()]),
+        groups=groups,
+        endpoints=[endpoint for group in groups.values() for endpoint in group.endpoints],
+        draining=[task for group in groups.values() for task in group.draining],
+        conflicts=sum([group.resolved.conflicts for group in groups.values()]),
+        owners=frozenset[NodeId]().union(*[group.owners for group in groups.values()]),
     )
 
 
@@ -123,13 +133,14 @@ def _group(members: _Members, preferred: PreferredNodes, network: str) -> Group:
     endpoints = mark_avoided(split_by_port(supersede(received)), avoided)
     for balance, nodes in preferred.items():
         endpoints = prefer_nodes(endpoints, balance, nodes)
+    everything = (*received, *stranded)
     return Group(
-        endpoints,
-        sorted(stranded, key=lambda it: (it.record.allocation, it.record.task, it.owner)),
-        resolve_conflicts(endpoints, directory),
-        [it.record.task for it in received if it.record.phase is Phase.DRAINING],
-        frozenset(it.owner for it in (*received, *stranded)),
-        frozenset(_claims(network, (*received, *stranded), directory.values())),
+        endpoints=endpoints,
+        stranded=sorted(stranded, key=lambda it: (it.record.allocation, it.record.task, it.owner)),
+        resolved=resolve_conflicts(endpoints, directory),
+        draining=[it.record.task for it in received if it.record.phase is Phase.DRAINING],
+        owners=frozenset(endpoint.owner for endpoint in everything),
+        claims=frozenset(_claims(network, everything, directory.values())),
     )
 
 
@@ -145,10 +156,12 @@ def _claims(
         names.update((entry.name, *entry.aliases, *entry.hostnames))
         if entry.vip:
             yield int(IPv4Address(entry.vip))
-    for record in (it.record for it in endpoints):
+    for endpoint in endpoints:
+        record = endpoint.record
         yield from (int(it) for it in (record.address, record.vip) if it is not None)
-        ports = (it for it in record.ports if it.published != PUBLISHED_BY_HOSTNAME)
-        yield from ((it.protocol, it.published) for it in ports)
+        for port in record.ports:
+            if port.published != PUBLISHED_BY_HOSTNAME:  # any number of services may have that
+                yield port.protocol, port.published
         names.add(record.service_name)
         if record.address is not None:
             names.update((*record.aliases, record.task_name, short_id(record.task)))
@@ -161,18 +174,28 @@ def _claims(
 
 
 def _overlapping(groups: Mapping[GroupKey, Group]) -> list[GroupKey]:
-    """Return the sets of several services that are connected by common claims."""
-    seen, shared = set[Hashable](), set[Hashable]()
+    """Return the sets of several services that are connected by common claims.
+
+    Each of `groups` must have a single service. The algorithm is union-find, by size.
+    """
+    # Set operations find the few contested claims much faster than the loop below would.
+    seen: set[Hashable] = set()
+    contested: set[Hashable] = set()
     for group in groups.values():
-        shared |= group.claims & seen
+        contested |= group.claims & seen
         seen |= group.claims
-    first: dict[Hashable, ServiceId] = {}
-    sets: dict[ServiceId, set[ServiceId]] = {}
+
+    first_claimant: dict[Hashable, ServiceId] = {}
+    connected: dict[ServiceId, set[ServiceId]] = {}  # connected services share one set object
     for (service,), group in groups.items():
-        for claim in group.claims & shared:
-            pair = (service, first.setdefault(claim, service))
-            smaller, larger = sorted((sets.setdefault(it, {it}) for it in pair), key=len)
-            if smaller is not larger:
-                larger |= smaller
-                sets |= dict.fromkeys(smaller, larger)
-    return [tuple(sorted(it)) for it in {id(it): it for it in sets.values()}.values()]
+        for claim in group.claims & contested:
+            rival = first_claimant.setdefault(claim, service)
+            own_set = connected.setdefault(service, {service})
+            rival_set = connected.setdefault(rival, {rival})
+            if own_set is rival_set:
+                continue
+            smaller, larger = sorted((own_set, rival_set), key=len)
+            larger |= smaller
+            connected |= dict.fromkeys(smaller, larger)
+    distinct = {id(services): services for services in connected.values()}
+    return [tuple(sorted(services)) for services in distinct.values()]
