@@ -22,8 +22,11 @@ from cluster.state.tasks import NO_TASKS
 from dataplane.egress import DESTINATIONS_MAX, Destination, is_public, parse_destination
 from dataplane.flows import OTHER_RECORDS_PORT, TIMEOUT_S, Event, Record
 
-_TCP_AND_UDP, _ICMP = (6, 17), (1, 58)
+_TCP_AND_UDP = (6, 17)
+_ICMP = (1, 58)
+"""The IP protocol numbers of ICMP and ICMPv6."""
 _DISCARD_PORT = 9
+"""A harmless port for a name that must resolve, but needs no connection to any port."""
 _DNS_PORTS = (53, 853)
 
 
@@ -65,85 +68,149 @@ def suggest(
         started_at: The Unix time at which the records of each observed task begin.
         now: The current Unix time.
     """
+    # An inbound call concerns the label `allow` of its destination, and an outbound one the label
+    # `egress` of its source.
     calls = defaultdict[Party, list[Call]](list)
-    for it in allowed:
-        calls[it.source if it.destination.kind is Kind.EXTERNAL else it.destination].append(it)
-    since = {it.id: _since(snapshot, it, started_at) for it in snapshot.services.values()}
-    idle = [it.spec for it in snapshot.services.values() if since[it.id] is None]
-    existing, found = service_names(snapshot.services.values()), list[Suggestion]()
-    for service in sorted(snapshot.services.values(), key=lambda it: it.spec.name):
+    for call in allowed:
+        is_outbound = call.destination.kind is Kind.EXTERNAL
+        calls[call.source if is_outbound else call.destination].append(call)
+    services = snapshot.services.values()
+    complete_since = {it.id: _complete_since(snapshot, it, started_at) for it in services}
+    unobserved = [service.spec for service in services if complete_since[service.id] is None]
+    existing = service_names(services)
+
+    found: list[Suggestion] = []
+    for service in sorted(services, key=lambda it: it.spec.name):
         spec = service.spec
-        if (first := since[service.id]) is None or spec.identity != spec.name:
+        since = complete_since[service.id]
+        is_derived_job = spec.identity != spec.name  # its calls count as those of its parent
+        if since is None or is_derived_job:
             continue
-        stack, own = spec.labels.get(STACK_LABEL, ""), calls[Party(spec.name, Kind.SERVICE)]
-        networks = {it.target for it in spec.task.networks}
-        allow, warnings = _allow(own, stack, existing)
-        egress, doubts = _egress(spec, [it.record for it in own])
-        warnings += doubts
-        current = {*(spec.settings.allowed_names or ()), *(spec.settings.egress or ())}
-        if dropped := ", ".join(sorted(current.difference(allow, egress or ()))):
-            warnings.append(f"these entries of the current labels are left out: {dropped}")
-        warnings += (
-            f"{other.name} has not been observed running, so its connections may be missing"
-            for other in idle
-            if other.identity == spec.name or networks & {it.target for it in other.task.networks}
-        )
-        if len(allow) > ALLOWED_NAMES_MAX or len(egress or ()) > DESTINATIONS_MAX:
-            warnings.append("a label has too many entries: shorten it before you apply it")
-        labels, age_s = (allow if networks else None, egress), min(max(0, now - first), TIMEOUT_S)
-        found.append(Suggestion(spec.name, stack, spec.is_scheduled, *labels, age_s, warnings))
+        observed_s = min(max(0, now - since), TIMEOUT_S)  # older records have expired
+        own_calls = calls[Party(spec.name, Kind.SERVICE)]
+        found.append(_suggestion(spec, own_calls, observed_s, unobserved, existing))
     return found
+
+
+def _suggestion(
+    spec: ServiceSpec,
+    calls: Sequence[Call],
+    observed_s: float,
+    unobserved: Iterable[ServiceSpec],
+    existing: Mapping[str, str],
+) -> Suggestion:
+    """Return the labels that admit one service's calls. `existing` is from `service_names`."""
+    stack = spec.labels.get(STACK_LABEL, "")
+    allow, allow_warnings = _allow(calls, stack, existing)
+    egress, egress_warnings = _egress(spec, [call.record for call in calls])
+    warnings = [*allow_warnings, *egress_warnings]
+
+    current = {*(spec.settings.allowed_names or ()), *(spec.settings.egress or ())}
+    if dropped := ", ".join(sorted(current.difference(allow, egress or ()))):
+        warnings.append(f"these entries of the current labels are left out: {dropped}")
+    networks = {attachment.target for attachment in spec.task.networks}
+    for other in unobserved:
+        is_own_job = other.identity == spec.name
+        could_call = any(attachment.target in networks for attachment in other.task.networks)
+        if is_own_job or could_call:
+            warnings.append(
+                f"{other.name} has not been observed running, so its connections may be missing"
+            )
+    if len(allow) > ALLOWED_NAMES_MAX or len(egress or ()) > DESTINATIONS_MAX:
+        warnings.append("a label has too many entries: shorten it before you apply it")
+    return Suggestion(
+        service=spec.name,
+        stack=stack,
+        is_scheduled=spec.is_scheduled,
+        allow=allow if networks else None,
+        egress=egress,
+        observed_seconds=observed_s,
+        warnings=warnings,
+    )
+
+
+def _complete_since(
+    snapshot: Snapshot, service: Service, started_at: Mapping[str, float]
+) -> float | None:
+    """Return the time from which a service's records are complete, or None if it has none."""
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    starts = [started_at[task.id] for task in tasks if task.id in started_at]
+    if not starts:
+        return None
+    since = min(starts)
+    # A task that has run without leaving records is a gap, which lasts until that task's end.
+    for task in tasks:
+        has_run = task.serving_since or task.status.state is TaskState.COMPLETE
+        if has_run and is_ended(task.status.state) and task.id not in started_at:
+            since = max(since, task.status.timestamp)
+    return since
 
 
 def _allow(
     calls: Iterable[Call], stack: str, existing: Mapping[str, str]
 ) -> tuple[list[str], list[str]]:
     """Return the items of `hivewire.allow` for a service's calls, and warnings about the rest."""
-    inbound = [it for it in calls if it.record.event is Event.ACCEPTED and it.record.peer]
-    callers = {it.source for it in inbound if it.source != it.destination}
+    inbound = [call for call in calls if call.record.event is Event.ACCEPTED and call.record.peer]
+    callers = {call.source for call in inbound if call.source != call.destination}
     # `network diagnose` pings tasks that its source never calls.
-    pinging = callers - {it.source for it in inbound if it.record.protocol not in _ICMP}
-    items = {it: _allow_item(it, stack, existing) for it in callers - pinging}
-    warnings = [f"{it.name} has only sent pings, and is left out" for it in sorted(pinging)]
-    if unnamed := sorted(f"{it.name} ({it.kind})" for it, item in items.items() if not item):
-        warnings.append(f"the label cannot name these callers: {', '.join(unnamed)}")
-    return sorted(filter(None, items.values())), warnings
-
-
-def _since(snapshot: Snapshot, service: Service, started_at: Mapping[str, float]) -> float | None:
-    """Return the time from which a service's records are complete, or None if it has none."""
-    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-    starts = [started_at[it.id] for it in tasks if it.id in started_at]
-    ran = (it for it in tasks if it.serving_since or it.status.state is TaskState.COMPLETE)
-    ends = [t.status.timestamp for t in ran if is_ended(t.status.state) and t.id not in started_at]
-    return max([min(starts), *ends]) if starts else None
+    connecting = {call.source for call in inbound if call.record.protocol not in _ICMP}
+    only_pinging = sorted(callers - connecting)
+    warnings = [f"{caller.name} has only sent pings, and is left out" for caller in only_pinging]
+    items: list[str] = []
+    unnamed: list[str] = []
+    for caller in callers & connecting:
+        if item := _allow_item(caller, stack, existing):
+            items.append(item)
+        else:
+            unnamed.append(f"{caller.name} ({caller.kind})")
+    if unnamed:
+        warnings.append(f"the label cannot name these callers: {', '.join(sorted(unnamed))}")
+    return sorted(items), warnings
 
 
 def _allow_item(caller: Party, stack: str, existing: Mapping[str, str]) -> str:
     """Return the item of `hivewire.allow` for a caller, or "" if there is none."""
-    name, prefix = caller.name.lower(), f"{stack.lower()}_" if stack else ""
+    name = caller.name.lower()
+    if caller.kind is Kind.GUEST:
+        return name
     if caller.kind is not Kind.SERVICE:
-        return name if caller.kind is Kind.GUEST else ""
+        return ""
+    prefix = f"{stack.lower()}_" if stack else ""
     if name.startswith(prefix):
         return name.removeprefix(prefix)
-    return "" if prefix + name in existing else name  # it would mean the stack's own service
+    # In a stack, a name means the stack's own service if there is one, and would admit that.
+    is_shadowed = prefix + name in existing
+    return "" if is_shadowed else name
 
 
 def _egress(spec: ServiceSpec, records: Sequence[Record]) -> tuple[list[str] | None, list[str]]:
     """Return the entries of `hivewire.egress` for a service's records, and warnings about them."""
     if reason := next(bypasses(spec), None):
         return None, [f"egress stays open: a policy cannot be enforced together with {reason}"]
-    opened = [it for it in records if it.event is Event.OPENED]
-    fixed = {address for address, _ in spec.task.hosts}
-    admitted = [(it, entries) for it in opened if (entries := _destinations(it, fixed))]
-    warnings = {text for it, entries in admitted for text in _doubts(it, entries)}
-    connected = {name for it in opened for name in it.names}
-    lookups = [it for it in records if it.event is Event.RESOLVED and it.peer not in connected]
-    needed = {it.peer: entry for it in lookups if (entry := _lookup_entry(it))}
-    if unused := ", ".join(sorted({it.peer for it in lookups} - needed.keys())):
+    entries: set[Destination] = set()
+    warnings: set[str] = set()
+
+    in_hosts_file = {address for address, _ in spec.task.hosts}
+    connected_names: set[str] = set()
+    for record in records:
+        if record.event is Event.OPENED:
+            connected_names.update(record.names)
+            if admitting := _destinations(record, in_hosts_file):
+                entries.update(admitting)
+                warnings.update(_doubts(record, admitting))
+
+    # A policy also blocks lookups, and some are needed although no connection follows them.
+    looked_up: set[str] = set()
+    needed: dict[str, Destination] = {}
+    for record in records:
+        if record.event is Event.RESOLVED and record.peer not in connected_names:
+            looked_up.add(record.peer)
+            if entry := _lookup_entry(record):
+                needed[record.peer] = entry
+    entries.update(needed.values())
+    if unused := ", ".join(sorted(looked_up - needed.keys())):
         warnings.add(f"these names had lookups but no connection, and would not resolve: {unused}")
-    listed = {it for _, entries in admitted for it in entries}.union(needed.values())
-    return sorted(map(str, listed)), sorted(warnings)
+    return sorted(map(str, entries)), sorted(warnings)
 
 
 def _lookup_entry(record: Record) -> Destination | None:
@@ -164,7 +231,9 @@ def _destinations(record: Record, fixed: Container[str]) -> list[Destination]:
         for name in record.names:
             with suppress(ValueError):  # without a port of its own, a name needs one to resolve
                 entries.append(parse_destination(f"{name}:{port or _DISCARD_PORT}"))
-        if record.peer in fixed or not (entries and port and is_public(address)):
+        # A name admits only one port, at the public addresses that a lookup has returned.
+        is_admitted_by_name = bool(entries and port) and is_public(address)
+        if record.peer in fixed or not is_admitted_by_name:
             entries.append(Destination(ip_network(address), port))
     return entries
 
