@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
-from itertools import chain
 
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
 from cluster.agent.plan.traffic import TrafficStatus
@@ -55,8 +54,23 @@ class HttpsRoutes:
 
     def without_hostnames(self) -> HttpsRoutes:
         """Return the part of the configuration that needs no secrets."""
-        plain = (it for it in self.ports if any(r.mode is ProtocolMode.PLAIN for r in it.routes))
-        return HttpsRoutes(tuple(plain), self.transparency, keeps_hostnames=True)
+        plain = tuple(filter(_is_plain, self.ports))
+        return HttpsRoutes(plain, self.transparency, keeps_hostnames=True)
+
+
+def _is_plain(port: ProxyPort) -> bool:
+    return any(route.mode is ProtocolMode.PLAIN for route in port.routes)
+
+
+@dataclass(frozen=True, slots=True)
+class _NodeRoutes:
+    """The part of the configuration that depends on the cluster's nodes, and on no hostname."""
+
+    transparency: TproxyConfig
+    forward: ProxyRoute | None
+    """The route to the nodes that terminate TLS, or None if this node does."""
+    detour: ProxyRoute | None
+    """The route to those of them that have HAProxy, or None if this node is one."""
 
 
 def plan_https_routes(
@@ -84,16 +98,12 @@ def plan_https_routes(
     """
     if not (info.https or info.key_authorizations or plain):
         return HttpsRoutes()
-    shown, forward, detour = memo.call(
-        "",
-        _node_routes,
-        replace(info, https=()),
-        own,
-        statuses,
-        tls_nodes(info, unsettled),
-        unsettled,
-    )
-    sites = plan_sites(memo, info.https, replicas) if detour is None else ()
+    # The hostnames are left out, so that a change of them does not compute this again.
+    nodes_only = replace(info, https=())
+    terminating = tls_nodes(info, unsettled)
+    node_routes = memo.call("", _node_routes, nodes_only, own, statuses, terminating, unsettled)
+    runs_haproxy = node_routes.detour is None
+    sites = plan_sites(memo, info.https, replicas) if runs_haproxy else ()
     ports = plan_proxy_ports(
         memo,
         info.https,
@@ -101,13 +111,14 @@ def plan_https_routes(
         taken,
         networks(info.https_balancers),
         key_authorizations=info.key_authorizations,
-        forward=forward,
-        detour=detour,
+        forward=node_routes.forward,
+        detour=node_routes.detour,
     )
     if info.serves_ipv6:
         ports += tuple(replace(port, port=port.port + V6) for port in ports)
-    ports = tuple(memo.call(it.port, _with_client_addresses, memo, it, shown.pool) for it in ports)
-    return HttpsRoutes((*ports, *plain), shown, sites=sites)
+    pool = node_routes.transparency.pool
+    ports = tuple(memo.call(port.port, _with_client_addresses, memo, port, pool) for port in ports)
+    return HttpsRoutes((*ports, *plain), node_routes.transparency, sites=sites)
 
 
 def _node_routes(
@@ -116,26 +127,34 @@ def _node_routes(
     statuses: Mapping[NodeId, TrafficStatus] | None,
     terminating: Iterable[int],
     unsettled: Collection[NodeId],
-) -> tuple[TproxyConfig, ProxyRoute | None, ProxyRoute | None]:
-    """Return the transparent proxy settings, and `forward` and `detour` of `plan_proxy_ports`."""
-    nodes = frozenset(IPv4Address(a) for a in info.node_addresses if ":" not in a)
+) -> _NodeRoutes:
+    """Decide where this node sends the clients that it cannot serve itself."""
+    node_addresses = frozenset(IPv4Address(it) for it in info.node_addresses if ":" not in it)
     pool = IPv4Network(info.gateway_pool)
     tunnel = None if own.is_rootless else ingress_address(own.index, pool)
     trusted = frozenset(ingress_address(index, pool) for index in terminating)
-    shown = TproxyConfig(nodes, pool, tunnel, trusted)
-    settled = tuple(it for it in info.nodes if it.id not in unsettled)
-    if any(
+    transparency = TproxyConfig(node_addresses, pool, tunnel, trusted)
+
+    # Other nodes may not admit the proxy of an unsettled node. It is avoided, even by itself, if
+    # a settled one can take its clients through the ingress tunnel.
+    settled = tuple(node for node in info.nodes if node.id not in unsettled)
+    has_substitute = any(
         node.terminates_tls and node.state is NodeState.READY and not node.is_rootless
         for node in settled
-    ):
+    )
+    if has_substitute:
         info = replace(info, nodes=settled)
-        own = replace(own, terminates_tls=False) if own.id in unsettled else own
+        if own.id in unsettled:
+            own = replace(own, terminates_tls=False)
+
     balancers = networks(info.https_balancers)
-    forward = None if own.terminates_tls else _forwarding_route(info, own, balancers, statuses)
-    if own.terminates_tls and own.has_haproxy:
-        return shown, forward, None
-    routers = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
-    return shown, forward, _forwarding_route(routers, own, balancers, statuses)
+    forward = detour = None
+    if not own.terminates_tls:
+        forward = _forwarding_route(info, own, balancers, statuses)
+    if not (own.terminates_tls and own.has_haproxy):
+        with_haproxy = replace(info, nodes=tuple(it for it in info.nodes if it.has_haproxy))
+        detour = _forwarding_route(with_haproxy, own, balancers, statuses)
+    return _NodeRoutes(transparency, forward, detour)
 
 
 def _with_client_addresses(memo: Memo, port: ProxyPort, pool: IPv4Network) -> ProxyPort:
@@ -143,9 +162,11 @@ def _with_client_addresses(memo: Memo, port: ProxyPort, pool: IPv4Network) -> Pr
 
     The ingress tunnel preserves only the addresses of IPv4 clients outside the cluster.
     """
+    is_ipv6 = bool(port.port & V6)
+    # A restricted route must not judge a client by the address of the forwarding node.
     routes = [
         memo.call(route.name, _with_proxy_header, route, pool)
-        if route.mode is ProtocolMode.FORWARD and (port.port & V6 or route.access.is_restricted)
+        if route.mode is ProtocolMode.FORWARD and (is_ipv6 or route.access.is_restricted)
         else route
         for route in port.routes
     ]
@@ -153,6 +174,7 @@ def _with_client_addresses(memo: Memo, port: ProxyPort, pool: IPv4Network) -> Pr
 
 
 def _with_proxy_header(route: ProxyRoute, pool: IPv4Network) -> ProxyRoute:
+    # The next node trusts a header from the ingress tunnel, but not from an advertised address.
     is_tunneled = all(backend.address in pool for backend in route.backends)
     return replace(route, proxy_protocol=2) if is_tunneled else route
 
@@ -175,8 +197,10 @@ def tls_nodes(info: ClusterInfo, unsettled: Collection[NodeId]) -> frozenset[int
         info: The cluster info.
         unsettled: The nodes whose drain has just begun or ended, which some nodes may not know yet.
     """
-    eligible = (it for it in info.nodes if info.https and not it.is_tls_excluded)
-    return frozenset(it.index for it in eligible if it.terminates_tls or it.id in unsettled)
+    if not info.https:
+        return frozenset()
+    eligible = (node for node in info.nodes if not node.is_tls_excluded)
+    return frozenset(node.index for node in eligible if node.terminates_tls or node.id in unsettled)
 
 
 def _forwarding_route(
@@ -190,20 +214,33 @@ def _forwarding_route(
     The ingress tunnel preserves the client's address. Rootless nodes are reachable only at their
     advertised addresses, so they are used only if there are no others.
     """
-    nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
-    nodes = [it for it in nodes if not it.is_shutting_down] or nodes
-    if statuses and nodes:
-        best = min(statuses[it.id] for it in nodes)
-        nodes = [it for it in nodes if statuses[it.id] is best]
-    pool = IPv4Network(info.gateway_pool)
-    tunneled = [it for it in nodes if not it.is_rootless]
-    addresses = [ingress_address(it.index, pool) for it in _nearest(own, tunneled)]
-    is_balancer = False
-    if not addresses:
+    nodes = _best_tls_nodes(info, statuses)
+    proxy_protocol = 0
+    if tunneled := [node for node in nodes if not node.is_rootless]:
+        pool = IPv4Network(info.gateway_pool)
+        addresses = [ingress_address(node.index, pool) for node in _nearest(own, tunneled)]
+    else:
         addresses = _advertised_ipv4(_nearest(own, nodes))
-        is_balancer = any(it in network for it in _advertised_ipv4([own]) for network in balancers)
+        # If this node's address is that of a trusted load balancer, they expect a PROXY header.
+        if any(address in network for address in _advertised_ipv4([own]) for network in balancers):
+            proxy_protocol = 2
     backends = tuple(ProxyBackend(address, PORT) for address in sorted(addresses))
-    return ProxyRoute("", backends, ProtocolMode.FORWARD, proxy_protocol=2 if is_balancer else 0)
+    return ProxyRoute("", backends, ProtocolMode.FORWARD, proxy_protocol=proxy_protocol)
+
+
+def _best_tls_nodes(
+    info: ClusterInfo, statuses: Mapping[NodeId, TrafficStatus] | None
+) -> list[NodeInfo]:
+    """Return the nodes that terminate TLS and are least likely to fail.
+
+    A doubtful node is better than none, so only DOWN nodes are always left out.
+    """
+    nodes = [it for it in info.nodes if it.terminates_tls and it.state is not NodeState.DOWN]
+    nodes = [node for node in nodes if not node.is_shutting_down] or nodes
+    if not statuses or not nodes:
+        return nodes
+    best = min(statuses[node.id] for node in nodes)
+    return [node for node in nodes if statuses[node.id] is best]
 
 
 def _nearest(own: NodeInfo, nodes: list[NodeInfo]) -> list[NodeInfo]:
@@ -226,12 +263,20 @@ def plain_ports(
         versions: The IP versions of the clients that the proxy serves.
     """
     served = {(it.protocol, it.port): it for it in ports if it.protocol is not Protocol.SCTP}
-    return tuple(chain(*(memo.each(it, _plain_port, served, it).values() for it in versions)))
+    found: list[ProxyPort] = []
+    for version in versions:
+        found += memo.each(version, _plain_port, served, version).values()
+    return tuple(found)
 
 
 def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
-    number = port.port + UDP * (port.protocol is Protocol.UDP) + V6 * (version == IPV6)
-    name, access = f":{port.port}/{port.protocol}", port.access
+    number = port.port  # the proxy's port numbers also encode the protocol and the IP version
+    if port.protocol is Protocol.UDP:
+        number += UDP
+    if version == IPV6:
+        number += V6
+    name = f":{port.port}/{port.protocol}"
+    access = port.access
     route = ProxyRoute(
         name, _backends(port), ProtocolMode.PLAIN, balancing=port.balancing, access=access
     )
@@ -247,8 +292,12 @@ def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
 
 
 def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:
-    found = ((backend.address, backend.port) for backend in port.backends)
-    return tuple(sorted(ProxyBackend(a, port) for a, port in found if isinstance(a, IPv4Address)))
+    backends = [
+        ProxyBackend(backend.address, backend.port)
+        for backend in port.backends
+        if isinstance(backend.address, IPv4Address)
+    ]
+    return tuple(sorted(backends))
 
 
 def plan_proxy_ports(
@@ -278,9 +327,10 @@ def plan_proxy_ports(
     """
     if not https and not key_authorizations:
         return ()
-    services = {it.names: (it, replicas.get(it.service)) for it in reversed([*https])}
-    found = memo.each("", _routes, services, forward, detour)
-    routes = {name: found[it.names][name] for it in reversed([*https]) for name in it.names}
+    last_to_first = list(https)[::-1]  # so that the first claim of a hostname overwrites the others
+    services = {entry.names: (entry, replicas.get(entry.service)) for entry in last_to_first}
+    planned = memo.each("", _routes, services, forward, detour)
+    routes = {name: planned[entry.names][name] for entry in last_to_first for name in entry.names}
     ports = [ProxyPort(PORT, tuple([routes[name] for name in sorted(routes)]), balancers)]
     if REDIRECT_PORT not in taken:
         ports.append(
@@ -308,11 +358,14 @@ def _routes(
 def _route(
     https: HttpsInfo, replicas: Replicas, forward: ProxyRoute | None, detour: ProxyRoute | None
 ) -> ProxyRoute:
-    if https.routing is not None:
+    """Return a service's route, without its name and access rules."""
+    needs_haproxy = https.routing is not None
+    if needs_haproxy:
         return detour or ProxyRoute("", (), ProtocolMode.ROUTED, credential_of(https))
     if forward is not None and https.needs_tls_node:
         return forward
-    mode, credential = ProtocolMode(https.backend_protocol), credential_of(https)
+    mode = ProtocolMode(https.backend_protocol)
+    credential = credential_of(https)
     return ProxyRoute(
         "", replicas.backends, mode, credential, https.proxy_protocol, replicas.balancing
     )
@@ -347,6 +400,7 @@ def credentials(
     """
     found: dict[str, Credential] = {}
     for name in {route.credential for port in ports for route in port.routes} - {""}:
+        # See `credential_of`. The list has one client CA, or none.
         pair, *client_ca = (contents[FileId(secret)].data for secret in name.split())
         if all(client_ca):  # an empty CA would admit every client, so fail closed
             found[name] = Credential(pair, pair, *client_ca)
@@ -371,6 +425,7 @@ def replicas_by_service(endpoints: Iterable[Endpoint]) -> dict[ServiceId, Replic
     balancing = defaultdict[ServiceId, Balancing](Balancing)
     for endpoint in (it for it in endpoints if it.is_backend):
         record = endpoint.record
+        # During an update, replicas may disagree. Every node must then choose the same method.
         balancing[record.service] = max(balancing[record.service], balancing_of(record))
         if isinstance(address := record.gateway_address, IPv4Address):
             for port in record.ports:
@@ -396,7 +451,7 @@ def plan_sites(
         for route in paths
     }
     sites: dict[str, Site] = {}
-    for each, routing in reversed(routed):
+    for each, routing in reversed(routed):  # the first claim of a hostname wins
         sites |= memo.call(each.names, _sites, each, routing, subset(upstreams, each.services))
     return tuple(sites[name] for name in sorted(sites))
 
@@ -414,19 +469,26 @@ def _sites(
         for path in routing.paths
     )
     hsts = None if routing.hsts_s is None else Hsts(routing.hsts_s)
+    # A new service must not be served before the proxy enforces its restrictions (`during_change`).
     admission = " ".join((https.client_ca or "", *https.sources)).strip()
     return {name: Site(name, rules, hsts, admission) for name in https.names}
 
 
 def _upstream(path: PathInfo, replicas: Replicas | None) -> Upstream:
     replicas = replicas or Replicas()
-    options, limit = path.options, path.options.rate_limit
-    affinity = Affinity.SOURCE if replicas.balancing.is_sticky else Affinity.NONE
+    options = path.options
+    limit = options.rate_limit
+    if options.has_cookie:
+        affinity = Affinity.COOKIE
+    elif replicas.balancing.is_sticky:
+        affinity = Affinity.SOURCE
+    else:
+        affinity = Affinity.NONE
     return Upstream(
         path.service,
         replicas.backends,
         is_h2=path.is_h2,
-        affinity=Affinity.COOKIE if options.has_cookie else affinity,
+        affinity=affinity,
         compresses=options.is_compressed,
         rate_limit=None if limit is None else RateLimit(limit.requests, limit.period_s),
         has_access_log=options.is_logged,
