@@ -9,7 +9,7 @@ states.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv4Network, IPv6Address, IPv6Interface, IPv6Network
@@ -375,7 +375,7 @@ def desired_state(
         host_forwarding6: The host's own IPv6 forwarding settings.
     """
     memo = memo or Memo()
-    return memo.call("", _node_state, memo, plan, uplink_mtu, (host_forwarding, host_forwarding6))
+    return memo.call("", _node_state, memo, plan, uplink_mtu, host_forwarding, host_forwarding6)
 
 
 def _base(underlay: Underlay, uplink_mtu: int) -> Base:
@@ -393,55 +393,29 @@ def _base(underlay: Underlay, uplink_mtu: int) -> Base:
 
 
 def _node_state(
-    memo: Memo, plan: NodePlan, uplink_mtu: int, forwarding: tuple[HostForwarding, HostForwarding]
+    memo: Memo,
+    plan: NodePlan,
+    uplink_mtu: int,
+    host_forwarding: HostForwarding,
+    host_forwarding6: HostForwarding,
 ) -> NodeState:
+    """Derive the state. Each `memo.call` gets only what it depends on, so that most are reused."""
     if plan.underlay is None:
         return NodeState()
     base = memo.call("", _base, plan.underlay, uplink_mtu)
-    settings = {it.id: it for it in memo.map("", _settings, plan.networks)}
-    services = _ServicesByNetworks(plan.networks, memo)
-    attached: dict[str, list[Sandbox]] = {name: [] for name in settings}
-    sandboxes: dict[str, SandboxState] = {}
-    for sandbox in plan.sandboxes:
-        own = {it.network: settings[it.network] for it in sandbox.interfaces}
-        for name in own:
-            attached[name].append(sandbox)
-        state = memo.call(sandbox.id, _sandbox, sandbox, own, base)
-        sandboxes[sandbox.id] = memo.call(sandbox.id, _with_services, state, services.of(sandbox))
-    networks: dict[str, NetworkState] = {}
-    for network in plan.networks:
-        name = network.id
-        segment = memo.call(name, _segment, settings[name], base)
-        remotes = memo.map(name, _in_both_families, network.remotes, network.dual_stack)
-        source_filter = memo.call(name, _source_filter, settings[name], attached[name])
-        networks[name] = memo.call(name, _network, segment, remotes, source_filter)
+    settings = {network.id: network for network in memo.map("", _settings, plan.networks)}
+    sandboxes = _sandbox_states(memo, plan, settings, base)
+    networks = _network_states(memo, plan, settings, base)
+    rules = replace(
+        _ingress_rules(memo, plan, settings, base),
+        host_forwarding=host_forwarding,
+        host_forwarding6=host_forwarding6,
+    )
     members = [
         memo.call(network.id, _members, network.remotes, network.vni)
         for network in plan.networks
         if network.is_encrypted
     ]
-    reserved = plan.host_ports | plan.cluster_ports
-    served = plan.cluster_ports.union([(it.protocol, it.port) for it in plan.ports])
-    rules = replace(
-        memo.call("", _rules, base, plan.peers, plan.sandboxes, plan.proxy_ports),
-        ports=tuple(sorted(plan.ports, key=attrgetter("protocol", "port"))),
-        vnis=frozenset({network.vni for network in plan.networks if not network.is_encrypted}),
-        host_forwarding=forwarding[0],
-        host_forwarding6=forwarding[1],
-        tls_nodes=plan.tls_nodes,
-        excluded_nodes=plan.excluded_nodes,
-        cluster_ports=plan.cluster_ports,
-        node_addresses=plan.node_addresses,
-        gossip_endpoints=plan.gossip_endpoints,
-        needed_ports=served | plan.host_ports,
-        shared_ports=frozenset(it for it in plan.host_ports - served if it[0] != Protocol.TCP),
-    )
-    backends = [b.address for it in plan.ports for b in it.backends if b.node_index == base.index]
-    rules = replace(
-        rules,
-        port_owners=_port_owners(rules, reserved),
-        hidden_clients=memo.call("", _hidden_clients, plan.sandboxes, settings, backends),
-    )
     return NodeState(
         base=base,
         peers=memo.call("", _inside_tunnels, rules.peers) if base.is_encrypted else rules.peers,
@@ -453,6 +427,69 @@ def _node_state(
     )
 
 
+def _sandbox_states(
+    memo: Memo, plan: NodePlan, settings: Mapping[str, Network], base: Base
+) -> dict[str, SandboxState]:
+    """Return the state of each sandbox. `settings` has each network's result of `_settings`."""
+    services = _ServicesByNetworks(plan.networks, memo)
+    states: dict[str, SandboxState] = {}
+    for sandbox in plan.sandboxes:
+        own_networks = {it.network: settings[it.network] for it in sandbox.interfaces}
+        # The services change far more often than the rest, so they are added in a second step.
+        state = memo.call(sandbox.id, _sandbox, sandbox, own_networks, base)
+        states[sandbox.id] = memo.call(sandbox.id, _with_services, state, services.of(sandbox))
+    return states
+
+
+def _network_states(
+    memo: Memo, plan: NodePlan, settings: Mapping[str, Network], base: Base
+) -> dict[str, NetworkState]:
+    """Return the state of each network. `settings` has each network's result of `_settings`."""
+    attached: dict[str, list[Sandbox]] = {name: [] for name in settings}
+    for sandbox in plan.sandboxes:
+        for interface in sandbox.interfaces:
+            attached[interface.network].append(sandbox)
+    states: dict[str, NetworkState] = {}
+    for network in plan.networks:
+        name = network.id
+        segment = memo.call(name, _segment, settings[name], base)
+        remotes = memo.map(name, _in_both_families, network.remotes, network.dual_stack)
+        source_filter = memo.call(name, _source_filter, settings[name], attached[name])
+        states[name] = memo.call(name, _network, segment, remotes, source_filter)
+    return states
+
+
+def _ingress_rules(
+    memo: Memo, plan: NodePlan, settings: Mapping[str, Network], base: Base
+) -> IngressRules:
+    """Return the inputs to the node's rules, except for the host's forwarding settings."""
+    published = [(port.protocol, port.port) for port in plan.ports]
+    served_by_cluster = plan.cluster_ports.union(published)
+    served_by_host = plan.host_ports - served_by_cluster
+    local_backends = [
+        backend.address
+        for port in plan.ports
+        for backend in port.backends
+        if backend.node_index == base.index
+    ]
+    rules = replace(
+        memo.call("", _rules, base, plan.peers, plan.sandboxes, plan.proxy_ports),
+        ports=tuple(sorted(plan.ports, key=attrgetter("protocol", "port"))),
+        vnis=frozenset({network.vni for network in plan.networks if not network.is_encrypted}),
+        tls_nodes=plan.tls_nodes,
+        excluded_nodes=plan.excluded_nodes,
+        cluster_ports=plan.cluster_ports,
+        node_addresses=plan.node_addresses,
+        gossip_endpoints=plan.gossip_endpoints,
+        needed_ports=served_by_cluster | plan.host_ports,
+        shared_ports=frozenset(
+            (protocol, number) for protocol, number in served_by_host if protocol != Protocol.TCP
+        ),
+        hidden_clients=memo.call("", _hidden_clients, plan.sandboxes, settings, local_backends),
+    )
+    return replace(rules, port_owners=_port_owners(rules, plan.host_ports | plan.cluster_ports))
+
+
 def _port_owners(
     rules: IngressRules, reserved: frozenset[tuple[Protocol, int]]
 ) -> frozenset[tuple[Address, Protocol, int]]:
@@ -460,18 +497,25 @@ def _port_owners(
 
     Peers of a VPN or SIP server expect it to send from its port. TCP servers have no such need.
     """
-    return frozenset(
-        (address, port.protocol, target)
-        for port in rules.ports
-        if port.protocol is not Protocol.TCP and (port.protocol, port.port) not in reserved
-        if [(it.node_index, it.port) for it in port.backends] == [(rules.base.index, port.port)]
-        for address, target in rules.destinations(port)
-    )
+    owners: set[tuple[Address, Protocol, int]] = set()
+    for port in rules.ports:
+        # A task that sends from a port also receives the replies, so it must not share the port
+        # with the host, the cluster or another backend.
+        if port.protocol is Protocol.TCP or (port.protocol, port.port) in reserved:
+            continue
+        if len(port.backends) != 1:
+            continue
+        (backend,) = port.backends
+        if backend.node_index == rules.base.index and backend.port == port.port:
+            for address, target in rules.destinations(port):
+                owners.add((address, port.protocol, target))
+    return frozenset(owners)
 
 
 def _hidden_clients(
     sandboxes: Iterable[Sandbox], networks: Mapping[str, Network], backends: Iterable[Address]
 ) -> frozenset[tuple[Prefix, Address]]:
+    """Return `IngressRules.hidden_clients`, given the addresses of the local backends."""
     published = set(backends)  # includes the ports in host mode
     found: set[tuple[Prefix, Address]] = set()
     for sandbox in sandboxes:
@@ -479,8 +523,9 @@ def _hidden_clients(
         has_clients = sandbox.ingress_ports or sandbox.backend_ports or address in published
         if address is None or not has_clients:
             continue
-        for network in (networks[it.network] for it in sandbox.interfaces):
-            found.update((it.prefix, address) for it in network.subnets)
+        for interface in sandbox.interfaces:
+            network = networks[interface.network]
+            found.update((subnet.prefix, address) for subnet in network.subnets)
             if network.subnet6:
                 found.add((network.subnet6, address))
     return frozenset(found)
@@ -498,30 +543,38 @@ def _rules(
     proxy_ports: Iterable[tuple[Protocol, int]],
 ) -> IngressRules:
     """Return the part of the rules that describes other nodes and local tasks."""
-    routed = {s.gateway_address: s for s in sandboxes if s.gateway_address is not None}
-    proxy = {(ingress_address(base.index, base.pool), *port) for port in proxy_ports}
-    published = {(a, *port) for a, sandbox in routed.items() for port in sandbox.ingress_ports}
-    backends = {(a, *port) for a, sandbox in routed.items() for port in sandbox.backend_ports}
+    routed = {it.gateway_address: it for it in sandboxes if it.gateway_address is not None}
+    proxy_address = ingress_address(base.index, base.pool)
+    proxy = {(proxy_address, *port) for port in proxy_ports}
+    published: set[tuple[Address, Protocol, int]] = set()
+    backends: set[tuple[Address, Protocol, int]] = set()
+    link_local_clients: set[Address] = set()
+    for address, sandbox in routed.items():
+        published |= {(address, *port) for port in sandbox.ingress_ports}
+        backends |= {(address, *port) for port in sandbox.backend_ports}
+        if sandbox.allows_link_local:
+            link_local_clients.add(address)
     return IngressRules(
-        base,
-        frozenset(peer for peer in peers if peer.index != base.index),
+        base=base,
+        peers=frozenset(peer for peer in peers if peer.index != base.index),
         ports=(),
         ingress_targets=frozenset(published | proxy),
-        link_local_clients=frozenset(a for a, it in routed.items() if it.allows_link_local),
+        link_local_clients=frozenset(link_local_clients),
         proxy_targets=frozenset(backends | proxy),
     )
 
 
 def _sandbox(sandbox: Sandbox, networks: Mapping[str, Network], base: Base) -> SandboxState:
+    """Return a sandbox's state without its services."""
     return SandboxState(
-        _interfaces(sandbox, networks, base),
-        None,
-        _policy(sandbox, networks),
-        _guest(sandbox, networks, base),
-        sandbox.has_user_namespace,
-        sandbox.is_writable,
-        _egress(sandbox),
-        sandbox.cohort,
+        interfaces=_interfaces(sandbox, networks, base),
+        services=None,
+        policy=_policy(sandbox, networks),
+        guest=_guest(sandbox, networks, base),
+        has_user_namespace=sandbox.has_user_namespace,
+        is_writable=sandbox.is_writable,
+        egress=_egress(sandbox),
+        cohort=sandbox.cohort,
     )
 
 
@@ -550,8 +603,12 @@ def _policy(sandbox: Sandbox, networks: Mapping[str, Network]) -> Policy | None:
 
 
 def _avoided(plan: NodePlan, base: Base) -> frozenset[Address]:
-    pairs = filter(None, (base.pools, *(network.dual_stack for network in plan.networks)))
-    return plan.avoided.union(p.to_ipv6(a) for p in pairs for a in plan.avoided if a in p.ipv4)
+    """Return the avoided addresses with their IPv6 counterparts."""
+    counterparts: list[Address] = []
+    for pair in (base.pools, *(network.dual_stack for network in plan.networks)):
+        if pair is not None:
+            counterparts += (pair.to_ipv6(it) for it in plan.avoided if it in pair.ipv4)
+    return plan.avoided.union(counterparts)
 
 
 def _inside_tunnels(peers: Iterable[Peer]) -> frozenset[Peer]:
@@ -612,44 +669,51 @@ class _ServicesByNetworks:
             for interface in sandbox.interfaces
             for service in self._sticky[interface.network]
         }
+        # Sandboxes with the same key share one tuple, whose rules are then rendered only once.
         key = (networks, sandbox.has_ipv6, *chosen.values())
         if key not in self._known:
-            services = [
-                replace(service, backends=(chosen[service.vip],))
-                if service.balancing.is_sticky and service.backends
-                else service
-                for network in networks
-                for service in self._networks[network].services
-            ]
-            twins: list[VirtualService] = []
-            for pair in filter(None, (_dual_stack(sandbox, self._networks[it]) for it in networks)):
-                twins += filter(None, self._memo.map((key, pair), _twin, services, pair))
-            self._known[key] = self._memo.call(key, tuple, services + twins)
+            self._known[key] = self._collect(key, sandbox, chosen)
         return self._known[key]
+
+    def _collect(
+        self, key: Hashable, sandbox: Sandbox, chosen: Mapping[Address, Address]
+    ) -> tuple[VirtualService, ...]:
+        """Return the IPv4 services, and then their IPv6 twins. `chosen` has the sticky backends."""
+        networks = [self._networks[interface.network] for interface in sandbox.interfaces]
+        services = [
+            replace(service, backends=(chosen[service.vip],))
+            if service.balancing.is_sticky and service.backends
+            else service
+            for network in networks
+            for service in network.services
+        ]
+        twins: list[VirtualService] = []
+        for network in networks:
+            if pair := _dual_stack(sandbox, network):
+                twins += filter(None, self._memo.map((key, pair), _twin, services, pair))
+        return self._memo.call(key, tuple, services + twins)
 
 
 def _twin(service: VirtualService, pair: SubnetPair) -> VirtualService | None:
+    """Return a service's IPv6 counterpart, or None if it belongs to another network."""
     return service.to_ipv6(pair) if service.vip in pair.ipv4 else None
 
 
 def _source_filter(network: Network, sandboxes: Iterable[Sandbox]) -> SourceFilter | None:
-    def own(sandbox: Sandbox, address: Address) -> tuple[Address, ...]:
+    """Return the addresses that each port of a network's bridge may use, if any is checked."""
+    ports: set[BridgePort] = set()
+    for sandbox in sandboxes:
         pair = _dual_stack(sandbox, network)
-        return (address,) if pair is None else (address, pair.to_ipv6(address))
-
-    ports = frozenset(
-        BridgePort(
-            sandbox.id,
-            number,
-            interface.mac,
-            own(sandbox, interface.address),
-            interface.source_check,
-        )
-        for sandbox in sandboxes
-        for number, interface in zip(sandbox.interface_numbers, sandbox.interfaces, strict=False)
-        if interface.network == network.id
-    )
-    return SourceFilter(ports) if any(it.check is not SourceCheck.OFF for it in ports) else None
+        # The last number is that of the uplink, which is on no bridge.
+        for number, interface in zip(sandbox.interface_numbers, sandbox.interfaces, strict=False):
+            if interface.network != network.id:
+                continue
+            address = interface.address
+            addresses = (address,) if pair is None else (address, pair.to_ipv6(address))
+            check = interface.source_check
+            ports.add(BridgePort(sandbox.id, number, interface.mac, addresses, check))
+    is_any_checked = any(port.check is not SourceCheck.OFF for port in ports)
+    return SourceFilter(frozenset(ports)) if is_any_checked else None
 
 
 def _in_both_families(remote: RemoteEndpoint, pair: SubnetPair | None) -> set[RemoteEndpoint]:
