@@ -1,23 +1,54 @@
-"""No class of the agent or the kernel driver holds so much state that it has several jobs."""
+"""No class holds so much state that it has several jobs."""
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("cluster/agent", "dataplane/kernel")
+PACKAGES = ("cluster", "dataplane", "gossip")
 ATTRIBUTES_MAX = 25
-STRICTER_LIMITS = {"KernelDriver": 20, "PlanLoop": 20, "TaskManager": 20}
+STRICTER_LIMITS = {
+    "cluster.agent.plan.plan_loop.PlanLoop": 20,
+    "cluster.agent.task_manager.TaskManager": 20,
+    "dataplane.kernel.driver.KernelDriver": 20,
+}
+WIRING_LIMITS = {
+    "cluster.node.member.agent.Agent": 34,
+    "cluster.node.member.cluster_member.ClusterMember": 29,
+}
+"""Classes whose job is to create components and connect them, with an attribute for each."""
+LARGER_LIMITS = {
+    "cluster.dispatch.client.SessionClient": 27,
+    "dataplane.proxy.connections.Connection": 26,
+}
+"""Classes that exceed the limit with state of their own, and must not grow."""
+RECORDS = {
+    "cluster.model.node.NodeDescription",
+    "cluster.model.service.TaskSpec",
+    "cluster.model.task.Task",
+    "cluster.node.storage.config.NodeConfig",
+    "cluster.runtime.base.RunSpec",
+    "cluster.runtime.shim.config.ShimConfig",
+    "gossip.views.Counters",
+}
+"""Lists of settings, fields or counters. They have no job, so their size has no limit."""
 
 
-def classes() -> Iterator[ast.ClassDef]:
+@cache
+def classes() -> dict[str, ast.ClassDef]:
+    """Return the product's classes by their full names."""
+    found: dict[str, ast.ClassDef] = {}
     for package in PACKAGES:
         for path in sorted((ROOT / package).rglob("*.py")):
+            if "node_modules" in path.parts:
+                continue
+            module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
             for node in ast.parse(path.read_text()).body:
                 if isinstance(node, ast.ClassDef):
-                    yield node
+                    found[f"{module}.{node.name}"] = node
+    return found
 
 
 def attributes(definition: ast.ClassDef) -> set[str]:
@@ -33,9 +64,17 @@ def attributes(definition: ast.ClassDef) -> set[str]:
 
 
 def test_classes_have_few_attributes() -> None:
-    counts = [(definition.name, len(attributes(definition))) for definition in classes()]
-    assert {name for name, count in counts if count} >= set(STRICTER_LIMITS)
+    limits = STRICTER_LIMITS | WIRING_LIMITS | LARGER_LIMITS
+    counts = {name: len(attributes(definition)) for name, definition in classes().items()}
+    assert {name for name, count in counts.items() if count} >= limits.keys()
     too_large = {
-        name: count for name, count in counts if count > STRICTER_LIMITS.get(name, ATTRIBUTES_MAX)
+        name: count
+        for name, count in counts.items()
+        if name not in RECORDS and count > limits.get(name, ATTRIBUTES_MAX)
     }
     assert not too_large, "extract a class that has one purpose and a stated invariant"
+
+
+def test_only_large_classes_are_listed_as_exceptions() -> None:
+    listed = {*WIRING_LIMITS, *LARGER_LIMITS, *RECORDS}
+    assert not {name for name in listed if len(attributes(classes()[name])) <= ATTRIBUTES_MAX}
