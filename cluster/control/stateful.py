@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
+from typing import NamedTuple
 
 from cluster.control.derived_jobs import is_interrupted, rival_tasks
 from cluster.control.slots import is_live, slots_of
@@ -61,6 +62,13 @@ class Restriction:
     """Whether the task is limited because its volume is on one of these nodes."""
 
 
+class _Placed(NamedTuple):
+    """A task with its node, which the task lacks if it was assigned in the current pass."""
+
+    task: Task
+    node: NodeId
+
+
 def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
     """Return the changes that create the missing volume bindings of already scheduled tasks.
 
@@ -90,8 +98,11 @@ def takes_bound_tasks(node: Node) -> bool:
 
 def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
     """Return whether `snapshot` records that `node` stores a local volume of `task`'s replica."""
-    recorded = (_recorded(snapshot, it) for it in _bindings_for(snapshot, task, node))
-    return any(it is not None and it.node == node.id and not it.is_released for it in recorded)
+    for binding in _bindings_for(snapshot, task, node):
+        recorded = _recorded(snapshot, binding)
+        if recorded is not None and recorded.node == node.id and not recorded.is_released:
+            return True
+    return False
 
 
 def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
@@ -146,13 +157,12 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
     """
     if not task.spec.mounts or not follows_volumes(snapshot.services.get(task.service)):
         return False
-    settings = service_settings(snapshot, task)
-    return any(
-        (bindings := bindings_of(snapshot, volume_name(task, mount)))
-        and all(binding.node != task.node for binding in bindings)
-        for mount in local_mounts(task.spec, settings)
-        if mount.is_read_only
-    )
+    for mount in local_mounts(task.spec, service_settings(snapshot, task)):
+        if mount.is_read_only:
+            holders = {it.node for it in bindings_of(snapshot, volume_name(task, mount))}
+            if holders and task.node not in holders:
+                return True
+    return False
 
 
 class StatefulPlacement:
@@ -168,7 +178,8 @@ class StatefulPlacement:
         self._added = defaultdict[str, dict[str, VolumeBinding]](dict)
         """Bindings that are not in the snapshot yet, by volume name and slot name."""
         self._adopted: set[ServiceId] = set()
-        self._assigned: dict[str, tuple[Task, NodeId]] = {}
+        """The services whose unrecorded bindings are in `_added`."""
+        self._assigned: dict[str, _Placed] = {}
         """Assignments of this pass, by slot name."""
         self._hostnames = HostnameChooser(snapshot, self._added)
 
@@ -177,17 +188,34 @@ class StatefulPlacement:
         bound = self._binding_restriction(task)
         if not task.spec.mounts:
             return bound
-        for volume in sorted(mounted_volumes(task)) if self._snapshot.moves else ():
-            nodes = {task.node} if task.node else bound.nodes if bound else None
-            locked = locked_nodes(self._snapshot, volume)
-            if locked and (nodes is None or not locked.isdisjoint(nodes)):
-                return Restriction(frozenset(), f"volume {volume} is being moved")
-        excluded = self._excluded(task, is_bound=bound is not None) if task.node is None else {}
+        if volume := self._moving_volume(task, bound):
+            return Restriction(frozenset(), f"volume {volume} is being moved")
+        if task.node is not None:
+            return bound  # the task of a global service cannot choose another node
+        excluded = self._excluded(task, is_bound=bound is not None)
         allowed = self._nodes if bound is None else bound.nodes
         reasons = sorted({reason for node, reason in excluded.items() if node in allowed})
         if not reasons:
             return bound
         return Restriction(allowed.difference(excluded), "; ".join(reasons[:LOCATIONS_SHOWN_MAX]))
+
+    def _moving_volume(self, task: Task, bound: Restriction | None) -> str | None:
+        """Return a volume of the task that is being moved from or to a node where it may start.
+
+        The task must wait, because the copy would lack whatever it writes.
+        """
+        if not self._snapshot.moves:
+            return None
+        nodes: frozenset[NodeId] | None = None  # any node
+        if task.node:
+            nodes = frozenset({task.node})
+        elif bound:
+            nodes = bound.nodes
+        for volume in sorted(mounted_volumes(task)):
+            locked = locked_nodes(self._snapshot, volume)
+            if locked and (nodes is None or not locked.isdisjoint(nodes)):
+                return volume
+        return None
 
     def _excluded(self, task: Task, *, is_bound: bool) -> dict[NodeId, str]:
         """Return the nodes on which a task must not start, each with the reason."""
@@ -196,58 +224,72 @@ class StatefulPlacement:
             for volume in sorted(mounted_volumes(task))
             for node in self._nodes.intersection(self._snapshot.stale_copies.get(volume, ()))
         }
-        if not is_bound and (
-            excluded  # a stale copy must not push the task onto another replica's files
+        # Avoiding the other replicas' nodes is normally only a `preference`.
+        must_avoid_siblings = (
+            bool(excluded)  # a stale copy must not push the task onto another replica's files
             or task.spec.placement.replicas_max_per_node == 1  # a stopped replica counts too
             or service_settings(self._snapshot, task).at_most_one is True
-        ):
+        )
+        if must_avoid_siblings and not is_bound:
             reason = "replicas of this service do not share a volume"
             excluded |= dict.fromkeys(self._sibling_nodes(task), reason)
         return excluded
 
     def _stale_reason(self, volume: str, node: NodeId) -> str:
         name = node_name(self._snapshot.nodes[node])
-        if self._snapshot.stale_copies[volume][node] == node:
+        current_copy = self._snapshot.stale_copies[volume][node]
+        if current_copy == node:  # only a restore replaces a copy with another on the same node
             return f"volume {volume} was not fully restored on node {name}: repeat the restore"
         return f"node {name} has a stale copy of volume {volume}: see `hivewire volume rm --node`"
 
     def _sibling_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which an at-most-one task would write to another replica's volume."""
         settings = service_settings(self._snapshot, task)
+        if not is_at_most_one(task.spec, settings):
+            return set()
         replicas = self._replicas.get(task.service_name, 0)
-        return {
-            binding.node
-            for volume in (
-                written_volumes(task, settings) if is_at_most_one(task.spec, settings) else ()
-            )
-            for binding in (self._snapshot.volumes.get(volume, {}) | self._added[volume]).values()
-            if (
-                binding.service == task.service_name
-                # One of the service's other slots is about to take over from a removed service.
-                or (binding.service not in self._replicas and binding.slot <= replicas)
-            )
-            and binding.slot not in (0, task.slot)
-            and not binding.is_released
-        }
+        nodes: set[NodeId] = set()
+        for volume in written_volumes(task, settings):
+            for binding in self._bindings(volume).values():
+                is_own_service = binding.service == task.service_name
+                # One of the service's slots is about to take over from a removed service.
+                is_inherited = self._is_ownerless(binding) and binding.slot <= replicas
+                is_other_slot = binding.slot not in (0, task.slot)
+                if (is_own_service or is_inherited) and is_other_slot and not binding.is_released:
+                    nodes.add(binding.node)
+        return nodes
+
+    def _bindings(self, volume: str) -> dict[str, VolumeBinding]:
+        """Return a volume's bindings by slot name, including those that this pass has added."""
+        return {**self._snapshot.volumes.get(volume, {}), **self._added[volume]}
+
+    def _is_ownerless(self, binding: VolumeBinding) -> bool:
+        """Return whether a binding's service does not exist, so another may inherit its data."""
+        return binding.service not in self._replicas
 
     def _binding_restriction(self, task: Task) -> Restriction | None:
+        """Limit a task to the nodes that have all of its volumes, or to none while it must wait."""
         settings = service_settings(self._snapshot, task)
         is_exclusive = is_at_most_one(task.spec, settings)
         if is_standalone(task) or not (task.spec.mounts or is_exclusive):
             return None
-        nodes = None if task.node is None else frozenset({task.node})
+        nodes: frozenset[NodeId] | None = None  # any node
         locations: set[str] = set()
-        for mount in local_mounts(task.spec, settings) if task.node is None else ():
-            if bindings := self._required(task, mount):
-                holders = frozenset(binding.node for binding in bindings)
-                nodes = holders if nodes is None else nodes & holders
-                locations.update(map(self._location, bindings))
+        if task.node is not None:
+            nodes = frozenset({task.node})
+        else:
+            for mount in local_mounts(task.spec, settings):
+                if bindings := self._required(task, mount):
+                    holders = frozenset(binding.node for binding in bindings)
+                    nodes = holders if nodes is None else nodes & holders
+                    locations.update(map(self._location, bindings))
         reasons = sorted(locations)[:LOCATIONS_SHOWN_MAX]
         if is_exclusive and (blocker := self._blocker(task, nodes or frozenset())):
-            other, node_id = blocker
-            node = self._snapshot.nodes.get(node_id)
-            name = node_id if node is None else node_name(node)
-            reasons.append(f"waiting for node {name} to confirm that task {other.id} has stopped")
+            node = self._snapshot.nodes.get(blocker.node)
+            name = blocker.node if node is None else node_name(node)
+            reasons.append(
+                f"waiting for node {name} to confirm that task {blocker.task.id} has stopped"
+            )
             nodes = frozenset[NodeId]()
         if nodes is None or not reasons:
             return None
@@ -267,29 +309,38 @@ class StatefulPlacement:
         if len(allowed) <= 1:
             return None
         unshared = allowed - self._sibling_nodes(task)
+        favored = self._move_targets(task) or self._near_nodes(task) or self._reader_nodes(task)
+        nodes = (unshared & favored) or unshared
+        return Restriction(nodes, "") if nodes and nodes != allowed else None
+
+    def _move_targets(self, task: Task) -> set[NodeId]:
+        """Return the nodes to which the task's volumes have been moved."""
         stale = self._snapshot.stale_copies
-        moved_to = {node for it in mounted_volumes(task) for node in stale.get(it, {}).values()}
-        near = {
+        return {node for volume in mounted_volumes(task) for node in stale.get(volume, {}).values()}
+
+    def _near_nodes(self, task: Task) -> set[NodeId]:
+        """Return the nodes of the volumes in the label `hivewire.near-volumes`."""
+        return {
             binding.node
             for volume in service_settings(self._snapshot, task).near_volumes
             for binding in (*bindings_of(self._snapshot, volume), *self._added[volume].values())
         }
-        nodes = unshared & (moved_to or near or self._reader_nodes(task)) or unshared
-        return Restriction(nodes, "") if nodes and nodes != allowed else None
 
-    def _reader_nodes(self, task: Task) -> frozenset[NodeId]:
+    def _reader_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which other tasks read the task's new volumes.
 
         A backup service that was scheduled first may be bound there by a volume of its own.
         """
         written = written_volumes(task, service_settings(self._snapshot, task))
         new = {it for it in written if not self._added[it] and not bindings_of(self._snapshot, it)}
-        return frozenset(
+        if not new:
+            return set()
+        return {
             node
-            for reader, node in (chain(self._readers, self._assigned.values()) if new else ())
+            for reader, node in chain(self._readers, self._assigned.values())
             for mount in reader.spec.mounts
             if mount.is_read_only and volume_name(reader, mount) in new
-        )
+        }
 
     def assign(self, task: Task, node: Node) -> tuple[list[Change], str]:
         """Note that `task` was assigned to `node`, and tie its local volumes to that node.
@@ -300,7 +351,7 @@ class StatefulPlacement:
         """
         if is_standalone(task):  # workers create these, so they must not affect placement
             return [], ""
-        self._assigned[slot_name(task)] = (task, node.id)
+        self._assigned[slot_name(task)] = _Placed(task, node.id)
         bindings = _bindings_for(self._snapshot, task, node)
         hostname = ""
         if bindings and keeps_hostname(self._snapshot, task):
@@ -325,38 +376,52 @@ class StatefulPlacement:
         """Return the bindings whose nodes the task is limited to, or an empty list for no limit."""
         self._adopt(task.service)
         volume = volume_name(task, mount)
-        stored, added = self._snapshot.volumes.get(volume, {}), self._added[volume]
-        parent = task.service_settings.job_of
+        by_owner = self._bindings(volume)
+        parent = task.service_settings.job_of  # a derived job uses the volumes of its parent
         owner = f"{parent}.{task.slot}" if parent else slot_name(task)
-        own = added.get(owner) or stored.get(owner)
+        own = by_owner.get(owner)
         if own is not None and not own.is_released:
             return [own]
-        bindings = list((stored | added).values())
+        bindings = list(by_owner.values())
         service = self._snapshot.services.get(task.service)
-        if service is None or not follows_volumes(service):
-            # A service that is redeployed under another name takes over slot by slot.
-            return [
-                binding
-                for binding in (() if mount.is_read_only else bindings)
-                # A templated name, such as `data-{{.Task.Slot}}`, identifies the slot by itself.
-                if (
-                    binding.slot == task.slot
-                    or (binding.service == RESTORED and volume != mount.source)
-                )
-                and binding.service not in self._replicas
-                and not binding.is_released
-                and not self._belongs_to_sibling(binding, task, bindings)
-            ]
+        if service is not None and follows_volumes(service):
+            return self._followed(task, mount, service, bindings)
+        return [] if mount.is_read_only else self._inherited(task, mount, bindings)
+
+    def _inherited(
+        self, task: Task, mount: Mount, bindings: list[VolumeBinding]
+    ) -> list[VolumeBinding]:
+        """Return those of a volume's bindings whose data a replica without its own takes over.
+
+        A service that is redeployed under another name takes over slot by slot. Otherwise, it would
+        start with empty volumes.
+        """
+        # A templated name, such as `data-{{.Task.Slot}}`, identifies the slot by itself.
+        is_templated = volume_name(task, mount) != mount.source
+        inherited: list[VolumeBinding] = []
+        for binding in bindings:
+            is_restored_for_slot = is_templated and binding.service == RESTORED
+            is_of_slot = binding.slot == task.slot or is_restored_for_slot
+            is_free = self._is_ownerless(binding) and not binding.is_released
+            if is_of_slot and is_free and not self._belongs_to_sibling(binding, task, bindings):
+                inherited.append(binding)
+        return inherited
+
+    def _followed(
+        self, task: Task, mount: Mount, service: Service, bindings: list[VolumeBinding]
+    ) -> list[VolumeBinding]:
+        """Return those of a volume's bindings that a service which `follows_volumes` must join."""
         is_shared = mount.is_read_only or service.spec.settings.shares_volumes
         if not is_shared and not service.spec.mode.is_job:
             bindings = [it for it in bindings if not self._belongs_to_sibling(it, task, bindings)]
-        return self._current(bindings) or [
-            binding
-            for binding in bindings
-            if not binding.is_released
-            # Two replicas of one service must not be sent to write to the same files.
-            and (is_shared or not binding.slot or binding.service != task.service_name)
-        ]
+        if current := self._current(bindings):
+            return current
+        # A copy that may be stale is still better than an empty volume.
+        remaining = [binding for binding in bindings if not binding.is_released]
+        if is_shared:
+            return remaining
+        # Two replicas of one service must not be sent to write to the same files.
+        return [it for it in remaining if not it.slot or it.service != task.service_name]
 
     def _belongs_to_sibling(
         self, binding: VolumeBinding, task: Task, bindings: Iterable[VolumeBinding]
@@ -368,12 +433,15 @@ class StatefulPlacement:
         """
         if binding.service == task.service_name:
             return binding.slot not in (0, task.slot)
-        if binding.service in self._replicas:
+        if not self._is_ownerless(binding):
             return False
-        here = [it for it in bindings if it.node == binding.node and not it.is_released]
-        heirs = {it.slot for it in here if it.service == task.service_name and it.slot}
-        previous = {it.slot for it in here if it.service == binding.service}
-        return bool(heirs) and (task.slot not in previous or heirs.isdisjoint(previous))
+        on_node = [it for it in bindings if it.node == binding.node and not it.is_released]
+        heir_slots = {it.slot for it in on_node if it.service == task.service_name and it.slot}
+        if not heir_slots:
+            return False
+        old_slots = {it.slot for it in on_node if it.service == binding.service}
+        was_shared_with_heir = task.slot in old_slots and not heir_slots.isdisjoint(old_slots)
+        return not was_shared_with_heir
 
     def _current(self, bindings: Iterable[VolumeBinding]) -> list[VolumeBinding]:
         """Return one volume's bindings that belong to current replicas, or to a first replica.
@@ -385,37 +453,41 @@ class StatefulPlacement:
         for binding in sorted(bindings, key=lambda it: it.slot):
             if binding.slot:
                 by_service[binding.service].append(binding)
-        return [
-            binding
-            for service, slots in by_service.items()
-            for binding in slots[: self._replicas.get(service) or 1]
-            if not binding.is_released
-        ]
+        current: list[VolumeBinding] = []
+        for service, by_slot in by_service.items():
+            count = self._replicas.get(service) or 1  # the service may be removed, or scaled to 0
+            current += (binding for binding in by_slot[:count] if not binding.is_released)
+        return current
 
-    def _blocker(self, task: Task, nodes: frozenset[NodeId]) -> tuple[Task, NodeId] | None:
-        """Return a task that must end before `task` starts on one of `nodes`, and its node."""
-        slot = slot_name(task)
-        siblings = self._snapshot.tasks.by_service[task.service].derive(_running_by_slot)
-        sibling = siblings.get(slot)
+    def _blocker(self, task: Task, nodes: frozenset[NodeId]) -> _Placed | None:
+        """Return a task that must end before an at-most-one task starts on one of `nodes`."""
         service = self._snapshot.services.get(task.service)
         rivals = list(rival_tasks(self._snapshot, service.spec)) if service else []
-        if sibling and task.standby_for and not is_interrupted(sibling[0], rivals):
-            sibling = None
+
+        # Another task of the same replica, perhaps of a removed service with the same name.
+        slot = slot_name(task)
+        running = self._snapshot.tasks.by_service[task.service].derive(_running_by_slot)
+        sibling = running.get(slot)
+        if sibling and task.standby_for and not is_interrupted(sibling.task, rivals):
+            sibling = None  # a standby may prepare beside it: `slot_updates` delays its start
         if found := self._assigned.get(slot) or sibling or self._leftovers.get(slot):
             return found
+
+        # A derived job and its parent write to the same volumes.
         for rival in rivals:
             if rival.node and may_be_running(rival):
-                return rival, rival.node
+                return _Placed(rival, rival.node)
         for rival in rivals:
             if found := self._assigned.get(slot_name(rival)):
                 return found
+
         # The service may have been redeployed under another name or in another mode.
         volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
         for other, node in self._leftovers.values():
             if node in nodes and volumes.intersection(
                 written_volumes(other, other.service_settings)
             ):
-                return other, node
+                return _Placed(other, node)
         return None
 
     @cached_property
@@ -428,20 +500,21 @@ class StatefulPlacement:
         return {it.spec.name: it.spec.replicas for it in self._snapshot.services.values()}
 
     @cached_property
-    def _readers(self) -> list[tuple[Task, NodeId]]:
+    def _readers(self) -> list[_Placed]:
+        """The latest task of each replica of the `volume_readers`."""
         groups = self._snapshot.tasks.by_service
         return [
-            (task, task.node)
+            _Placed(task, task.node)
             for service in volume_readers(self._snapshot)
             for task in groups.get(service, NO_TASKS).derive(_last_scheduled)
             if task.node
         ]
 
     @cached_property
-    def _leftovers(self) -> dict[str, tuple[Task, NodeId]]:
+    def _leftovers(self) -> dict[str, _Placed]:
         """Tasks of removed services that may still be running, by slot name."""
         groups = self._snapshot.tasks.by_service
-        found: dict[str, tuple[Task, NodeId]] = {}
+        found: dict[str, _Placed] = {}
         for service in sorted(groups.keys() - self._snapshot.services.keys()):
             found |= groups[service].derive(_running_by_slot)
         return found
@@ -465,9 +538,9 @@ class StatefulPlacement:
         return text
 
 
-def _running_by_slot(tasks: Group) -> dict[str, tuple[Task, NodeId]]:
+def _running_by_slot(tasks: Group) -> dict[str, _Placed]:
     return {
-        slot_name(task): (task, task.node)
+        slot_name(task): _Placed(task, task.node)
         for task in tasks.values()
         # A canceled standby will never run, but may be busy with a pull for a long time.
         if task.node and may_be_running(task) and (is_live(task) or not task.standby_for)
@@ -484,7 +557,7 @@ def _last_scheduled(tasks: Group) -> list[Task]:
         task
         for task in tasks.values()
         if task.spec.mounts
-        and task.gateway_host
+        and task.gateway_host  # it gets this when it is assigned, and keeps it when it ends
         and not task.standby_for
         and task.status.state is not TaskState.REJECTED
         and not is_standalone(task)
