@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from cluster.api.http.lookup import find_task
 from cluster.model.container import HOST_GATEWAY
@@ -94,10 +94,10 @@ class Case:
     def network(self) -> Network | None:
         """The first of the source's networks in which the target has its meaning, if any."""
         theirs = self.destination.networks if self.destination else ()
-        shared = (it.network for it in self.source.attachments if it.network in theirs)
-        return next(
-            (self.snapshot.networks[n] for n in shared if n in self.snapshot.networks), None
-        )
+        for attachment in self.source.attachments:
+            if attachment.network in theirs and attachment.network in self.snapshot.networks:
+                return self.snapshot.networks[attachment.network]
+        return None
 
     @property
     def network_name(self) -> str:
@@ -107,10 +107,12 @@ class Case:
     @property
     def vip(self) -> str:
         """The VIP to which the target refers on `network`, or an empty string."""
-        destination, network = self.destination, self.network
-        if not (destination and destination.is_balanced and destination.service and network):
+        destination = self.destination
+        if destination is None or not destination.is_balanced:
             return ""
-        return _vips(destination.service).get(network.id, "")
+        if destination.service is None or self.network is None:
+            return ""
+        return _vips(destination.service).get(self.network.id, "")
 
     @cached_property
     def addresses(self) -> Mapping[str, Task]:
@@ -121,16 +123,18 @@ class Case:
     @cached_property
     def replicas(self) -> Mapping[str, Task]:
         """Up to `REPLICAS_MAX` running tasks of `addresses`, first those that the VIP prefers."""
-        running = [it for it in self.addresses.items() if it[1].status.state is TaskState.RUNNING]
+        tasks = self.addresses
+        running = [it for it in tasks if tasks[it].status.state is TaskState.RUNNING]
+        # If some are left out, they must not be the ones that the source's connections go to.
         if len(running) > REPLICAS_MAX and self.destination is not None:
             if self.destination.balance is Balance.CLIENT_IP:
                 client = int(IPv4Address(self.address_of(self.source)))
-                running.sort(key=lambda it: score(client, IPv4Address(it[0])))
+                running.sort(key=lambda address: score(client, IPv4Address(address)))
             elif self.source.node is not None:
-                zones = {key: it.spec.zone for key, it in self.snapshot.nodes.items()}
+                zones = {key: node.spec.zone for key, node in self.snapshot.nodes.items()}
                 preferred = self.destination.balance.preferred_nodes(self.source.node, zones)
-                running.sort(key=lambda it: it[1].node not in preferred)
-        return dict(running[:REPLICAS_MAX])
+                running.sort(key=lambda address: tasks[address].node not in preferred)
+        return {address: tasks[address] for address in running[:REPLICAS_MAX]}
 
     @cached_property
     def neighbors(self) -> Mapping[str, Task]:
@@ -139,14 +143,16 @@ class Case:
         Its replies show that the tunnel to the node works, even if the replica is silent.
         """
         nodes = {task.node for task in self.replicas.values()} - {self.source.node}
-        found = {
-            task.node: (address, task)
-            for task in self.snapshot.tasks.values()
-            if task.node in nodes and task.status.state is TaskState.RUNNING
-            if task.guest is None and not self.is_restricted(task)
-            if (address := self.address_of(task)) and address not in self.addresses
-        }
-        return dict(found.values())
+        by_node: dict[NodeId | None, Task] = {}
+        for task in self.snapshot.tasks.values():
+            if task.node not in nodes or task.status.state is not TaskState.RUNNING:
+                continue
+            # The silence of a guest, or of a task with an access policy, would prove nothing.
+            is_expected_to_reply = task.guest is None and not self.is_restricted(task)
+            address = self.address_of(task)
+            if is_expected_to_reply and address and address not in self.addresses:
+                by_node[task.node] = task
+        return {self.address_of(task): task for task in by_node.values()}
 
     @property
     def egress(self) -> EgressPolicy | None:
@@ -156,14 +162,14 @@ class Case:
 
     def address_of(self, task: Task) -> str:
         """Return a task's IPv4 address on `network`, or an empty string."""
-        network = self.network
-        return next(
-            (a.address for a in task.attachments if network and a.network == network.id), ""
-        )
+        if self.network is None:
+            return ""
+        return next((it.address for it in task.attachments if it.network == self.network.id), "")
 
     def dialed(self, address: str) -> str:
         """Return an IPv4 address on `network`, or its IPv6 counterpart if the target is IPv6."""
-        twin = self.network.address6(address) if self.network and ":" in self.target.host else None
+        is_ipv6 = ":" in self.target.host
+        twin = self.network.address6(address) if self.network and is_ipv6 else None
         return address if twin is None else str(twin.ip)
 
     def is_restricted(self, task: Task) -> bool:
@@ -187,12 +193,15 @@ def parse_target_untrusted(text: str) -> Target:
     Raises:
         InvalidArgumentError: If the text is malformed.
     """
-    if "%" not in text and is_ip_address(text):
+    if _is_plain_address(text):
         return Target(str(ip_address(text)))
     if match := _TARGET.fullmatch(text):
-        name, address, port = match["name"] or "", match["address"], int(match["port"] or 0)
+        name = match["name"] or ""
+        address = match["address"]
+        port = int(match["port"] or 0)
         is_host_valid = is_ip_address(address) if address else len(name) <= _NAME_LENGTH_MAX
-        if is_host_valid and (match["port"] is None or 0 < port <= PORT_MAX):
+        is_port_valid = match["port"] is None or 0 < port <= PORT_MAX
+        if is_host_valid and is_port_valid:
             host = str(ip_address(address)) if address else name.lower()
             return Target(host, port, "udp" if text.lower().endswith("/udp") else "tcp")
     raise InvalidArgumentError(
@@ -216,14 +225,17 @@ def resolve_case(snapshot: Snapshot, source_name: str, target: Target) -> Case:
         ConflictError: If the source is not running.
     """
     source = _find_source(snapshot, source_name)
-    destination, hosts_name = _find_destination(snapshot, source, target), ""
+    destination = _find_destination(snapshot, source, target)
+    hosts_name = ""
     if destination is None and (address := _hosts_address(snapshot, source, target.host)):
-        hosts_name, target = target.host, replace(target, host=address)
+        hosts_name = target.host
+        target = replace(target, host=address)
         destination = _find_destination(snapshot, source, target)
     if destination is not None and len(destination.tasks) == 1:
         (task,) = destination.tasks
+        # A slot such as `web.2` is no DNS name, so the probes use the full name of its task.
         if not is_standalone(task) and target.host == slot_name(task).lower():
-            target = Target(task_name(task).lower(), target.port, target.protocol)
+            target = replace(target, host=task_name(task).lower())
     return Case(source, target, destination, snapshot, hosts_name)
 
 
@@ -232,30 +244,44 @@ def display_name(task: Task) -> str:
     return task.service_name if is_standalone(task) else slot_name(task)
 
 
+def _is_plain_address(text: str) -> bool:
+    """Return whether a text is an IP address without a zone, such as that of `fe80::1%eth0`."""
+    return "%" not in text and is_ip_address(text)
+
+
 def _find_source(snapshot: Snapshot, name: str) -> Task:
-    named = [t for t in snapshot.tasks.values() if name in (t.service_name, display_name(t))]
+    tasks = _named_tasks(snapshot, name)
+    running = [task for task in tasks if _can_probe(snapshot, task)]
+    if running:
+        # Prefer a task that is not being stopped, and then the first replica.
+        return min(running, key=lambda task: (task.desired_state, task.slot, task.id))
+    if not tasks:
+        command = f"service ps {name}"
+    elif is_standalone(tasks[0]):
+        command = "node ls"
+    else:
+        command = f"service ps {tasks[0].service_name}"
+    raise ConflictError(f"{name} is not running on any available node: see `hivewire {command}`")
+
+
+def _named_tasks(snapshot: Snapshot, name: str) -> list[Task]:
+    """Return the tasks that a source's name refers to. Only a service may have none."""
+    named = [it for it in snapshot.tasks.values() if name in (it.service_name, display_name(it))]
     # Workers choose the names of standalone containers, and must not shadow a service.
     tasks = [task for task in named if not is_standalone(task)] or named
-    if not tasks and not any(it.spec.name == name for it in snapshot.services.values()):
-        try:
-            tasks = [find_task(snapshot, name)]
-        except NotFoundError:
-            raise NotFoundError(f"no service, task or container named {loggable(name)}") from None
-    running = [
-        task
-        for task in tasks
-        if task.status.state is TaskState.RUNNING
-        and task.node is not None
-        and task.node in snapshot.nodes
-        and snapshot.nodes[task.node].state is not NodeState.DOWN
-    ]
-    if not running:
-        command = f"service ps {tasks[0].service_name if tasks else name}"
-        command = "node ls" if tasks and is_standalone(tasks[0]) else command
-        raise ConflictError(
-            f"{name} is not running on any available node: see `hivewire {command}`"
-        )
-    return min(running, key=lambda task: (task.desired_state, task.slot, task.id))
+    if tasks or any(service.spec.name == name for service in snapshot.services.values()):
+        return tasks
+    try:
+        return [find_task(snapshot, name)]
+    except NotFoundError:
+        raise NotFoundError(f"no service, task or container named {loggable(name)}") from None
+
+
+def _can_probe(snapshot: Snapshot, task: Task) -> bool:
+    """Return whether a task is running. On a DOWN node, its state is only the last report."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    is_node_up = node is not None and node.state is not NodeState.DOWN
+    return is_node_up and task.status.state is TaskState.RUNNING
 
 
 def _hosts_address(snapshot: Snapshot, source: Task, host: str) -> str:
@@ -266,7 +292,18 @@ def _hosts_address(snapshot: Snapshot, source: Task, host: str) -> str:
     if address == HOST_GATEWAY and snapshot.cluster is not None and node is not None:
         pool = IPv4Network(snapshot.cluster.gateway_pool)
         return str(gateway_address(node.index, pool))
-    return str(ip_address(address)) if "%" not in address and is_ip_address(address) else ""
+    return str(ip_address(address)) if _is_plain_address(address) else ""
+
+
+class _Rank(NamedTuple):
+    """The order of a target's possible meanings. The least is the best, and False is less."""
+
+    is_on_foreign_network: bool
+    is_container: bool
+    is_alias: bool
+    """A service's own name comes first, so that the DNS step reports if an alias shadows it."""
+    network_position: int
+    """The position of the first shared network among those of the source."""
 
 
 def _find_destination(snapshot: Snapshot, source: Task, target: Target) -> Destination | None:
@@ -274,12 +311,24 @@ def _find_destination(snapshot: Snapshot, source: Task, target: Target) -> Desti
     own = [attachment.network for attachment in source.attachments]
     query = _Query(snapshot, _as_ipv4(snapshot, target).removesuffix(f".{SEARCH_DOMAIN}"), own)
 
-    def rank(it: Destination) -> tuple[bool, bool, bool, int]:
-        shared = [own.index(network) for network in it.networks if network in own]
-        # A service's own name comes before an alias, so that the DNS step reports a shadowed one.
-        return not shared, it.service is None, it.name.lower() != query.host, min(shared, default=0)
+    def rank(destination: Destination) -> _Rank:
+        positions = [own.index(network) for network in destination.networks if network in own]
+        return _Rank(
+            is_on_foreign_network=not positions,
+            is_container=destination.service is None,
+            is_alias=destination.name.lower() != query.host,
+            network_position=min(positions, default=0),
+        )
 
-    return min(_destinations(snapshot, query), key=rank, default=None)
+    current = [
+        task
+        for task in snapshot.tasks.values()
+        if task.desired_state <= TaskState.RUNNING and task.status.state <= TaskState.RUNNING
+    ]
+    current.sort(key=lambda task: (task.slot, task.id))
+    # Of equal ranks, `min` takes the first, which is a service.
+    meanings = [*_service_destinations(query, current), *_task_destinations(query, current)]
+    return min(meanings, key=rank, default=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -300,60 +349,70 @@ class _Query:
         return self.host in known or self.host.removesuffix(suffix) in known
 
 
-def _destinations(snapshot: Snapshot, query: _Query) -> Iterator[Destination]:
-    """Yield the services and tasks to which a query may refer, services first."""
-    current = sorted(
-        (
-            task
-            for task in snapshot.tasks.values()
-            if task.desired_state <= TaskState.RUNNING and task.status.state <= TaskState.RUNNING
-        ),
-        key=lambda task: (task.slot, task.id),
-    )
+def _service_destinations(query: _Query, current: Sequence[Task]) -> Iterator[Destination]:
+    """Yield the services to which a query may refer, with their share of the `current` tasks."""
+    # `tasks.NAME` refers to the addresses of a service's tasks, instead of its VIP.
     listing = replace(query, host=query.host.removeprefix("tasks."))
-    for service, asked in ((it, q) for it in snapshot.services.values() for q in (query, listing)):
-        name, vips = service.spec.name, _vips(service)
-        networks = tuple(
-            attachment.target
-            for attachment in service.spec.task.networks
-            if asked.matches(attachment.target, [name], attachment.aliases)
-            or vips.get(attachment.target) == query.host
-        )
-        if networks or asked.host == name.lower():
-            tasks = tuple(task for task in current if task.service == service.id)
-            is_balanced = asked is query and service.spec.endpoint_mode is EndpointMode.VIP
-            yield Destination(name, tasks, networks, service, is_balanced)
-    # Several replicas may have the same hostname.
-    found = defaultdict[tuple[ServiceId, tuple[NetworkId, ...]], list[Task]](list)
+    for service in query.snapshot.services.values():
+        name = service.spec.name
+        vips = _vips(service)
+        for asked in (query, listing):
+            networks = tuple(
+                attachment.target
+                for attachment in service.spec.task.networks
+                if asked.matches(attachment.target, [name], attachment.aliases)
+                or vips.get(attachment.target) == query.host
+            )
+            # A service without networks is found too, so that the diagnosis can say so.
+            if networks or asked.host == name.lower():
+                tasks = tuple(task for task in current if task.service == service.id)
+                is_balanced = asked is query and service.spec.endpoint_mode is EndpointMode.VIP
+                yield Destination(name, tasks, networks, service, is_balanced)
+
+
+def _task_destinations(query: _Query, current: Sequence[Task]) -> Iterator[Destination]:
+    """Yield those of the `current` tasks to which a query may refer.
+
+    Several replicas may have the same hostname, and then form one destination.
+    """
+    groups = defaultdict[tuple[ServiceId, tuple[NetworkId, ...]], list[Task]](list)
     for task in current:
         networks = _task_networks(task, query)
-        if networks or (query.host == display_name(task).lower() and not task.attachments):
-            found[task.service, networks].append(task)
-    for (service_id, networks), group in found.items():
-        name = display_name(group[0]) if len(group) == 1 else group[0].service_name
-        yield Destination(name, tuple(group), networks, snapshot.services.get(service_id))
+        is_named_without_network = not task.attachments and query.host == display_name(task).lower()
+        if networks or is_named_without_network:
+            groups[task.service, networks].append(task)
+    for (service_id, networks), tasks in groups.items():
+        name = display_name(tasks[0]) if len(tasks) == 1 else tasks[0].service_name
+        yield Destination(name, tuple(tasks), networks, query.snapshot.services.get(service_id))
 
 
 def _task_networks(task: Task, query: _Query) -> tuple[NetworkId, ...]:
     """Return the networks in which a query refers to this task itself."""
-    if node := query.snapshot.nodes.get(task.node) if task.node else None:
+    node = query.snapshot.nodes.get(task.node) if task.node else None
+    if node is not None:
         task = with_hostname(task, node.description.hostname, node.description.architecture)
-    is_alone, own = is_standalone(task), [display_name(task), task_name(task)]
-    names, chosen = [short_id(task.id)], [task.spec.hostname or task.kept_hostname]
-    (chosen if is_alone else names).extend(own)
-    return tuple(
-        attachment.network
-        for attachment in task.attachments
-        if attachment.address == query.host
-        or query.matches(
-            attachment.network, names, (*chosen, *(attachment.aliases if is_alone else ()))
-        )
-    )
+    # A name that a user has chosen counts as an alias, because it may be that of an outside host.
+    generated = [short_id(task.id)]
+    chosen = [task.spec.hostname or task.kept_hostname]
+    if is_standalone(task):
+        chosen += (display_name(task), task_name(task))
+    else:
+        generated += (display_name(task), task_name(task))
+    networks: list[NetworkId] = []
+    for attachment in task.attachments:
+        # The aliases of a replica refer to its whole service.
+        aliases = (*chosen, *attachment.aliases) if is_standalone(task) else chosen
+        has_address = attachment.address == query.host
+        if has_address or query.matches(attachment.network, generated, aliases):
+            networks.append(attachment.network)
+    return tuple(networks)
 
 
 def _as_ipv4(snapshot: Snapshot, target: Target) -> str:
     """Return the target's host, or its IPv4 counterpart if it is in a dual-stack network."""
-    for network in snapshot.networks.values() if target.is_address else ():
+    if not target.is_address:
+        return target.host
+    for network in snapshot.networks.values():
         if network.subnet6:
             pair = SubnetPair(IPv4Network(network.subnet), IPv6Network(network.subnet6))
             if (address := pair.to_ipv4(ip_address(target.host))) is not None:
