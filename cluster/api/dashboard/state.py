@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from cluster.api.dashboard.rows import (
     EventRow,
@@ -61,13 +62,23 @@ _Networks = Mapping[NetworkId, Network]
 _FAILED = ("failed", "rejected")
 
 
+class _TaskStatus(NamedTuple):
+    """The fields of a `TaskRow` that tell how the task is doing."""
+
+    state: str
+    level: Level
+    problem: str
+
+
 def status_of(problems: Sequence[Problem], subject: str) -> tuple[Level, str]:
     """Return the level and the text of the first problem, for the row of `subject`."""
     if not problems:
         return "ok", ""
     worst = problems[0]
     level: Level = "critical" if worst.severity is Severity.ERROR else "warning"
-    return level, worst.cause if worst.subject.startswith(subject) else worst.text
+    # A service's row also shows problems of its nodes, and must then name the node.
+    is_own = worst.subject.startswith(subject)
+    return level, worst.cause if is_own else worst.text
 
 
 def node_row(
@@ -78,9 +89,9 @@ def node_row(
     is_unreachable: bool = False,
 ) -> NodeRow:
     """Return a node's row. `is_unreachable` tells whether it is down or silent in gossip."""
-    state = (
-        "unreachable" if is_unreachable and node.state is not NodeState.DOWN else node.state.value
-    )
+    # Gossip notices a failure before the managers mark the node DOWN.
+    is_only_silent = is_unreachable and node.state is not NodeState.DOWN
+    state = "unreachable" if is_only_silent else node.state.value
     level, problem = status_of(problems, "node")
     return NodeRow(
         name=node_name(node),
@@ -100,9 +111,10 @@ def node_row(
 def network_row(network: Network) -> NetworkRow:
     """Return a network's row, including its address capacity."""
     spec = network.spec
+    subnets = [*(it.subnet for it in network.subnets), network.subnet6]
     return NetworkRow(
         name=spec.name,
-        subnets=list(filter(None, (*(it.subnet for it in network.subnets), network.subnet6))),
+        subnets=[subnet for subnet in subnets if subnet],
         capacity=sum(map(capacity, network.subnets)),
         vni=network.vni,
         is_encrypted=spec.is_encrypted,
@@ -119,14 +131,18 @@ def volume_rows(snapshot: Snapshot) -> dict[str, VolumeRow]:
         for node in nodes
         if node in snapshot.nodes
     ]
-    for it in all_bindings(snapshot):
-        node = snapshot.nodes.get(it.node)
-        state = "moving" if it.node in locked_nodes(snapshot, it.volume) else "bound"
-        if node is None or node.state is not NodeState.READY:
-            state = f"node {node.state if node else 'removed'}"
-        rows.append(
-            VolumeRow(it.volume, node_name(node) if node else it.node_name, it.service, state)
-        )
+    for binding in all_bindings(snapshot):
+        node = snapshot.nodes.get(binding.node)
+        if node is None:
+            state = "node removed"
+        elif node.state is not NodeState.READY:
+            state = f"node {node.state}"
+        elif binding.node in locked_nodes(snapshot, binding.volume):
+            state = "moving"
+        else:
+            state = "bound"
+        name = node_name(node) if node else binding.node_name
+        rows.append(VolumeRow(binding.volume, name, binding.service, state))
     return {f"{row.name} {row.node} {row.service}": row for row in rows}
 
 
@@ -145,26 +161,27 @@ def task_rows(
     latest: dict[SlotKey, Task] = {}
     for task in sorted(tasks, key=lambda task: task.meta.created_at):
         slot = slot_key(task)
-        state, level, problem = _diagnose(task, latest.get(slot), unreachable, now)
+        status = _task_status(task, latest.get(slot), unreachable, now)
         latest[slot] = task
-        addresses: dict[str, str] = {a.network: a.address for a in task.attachments}
+        addresses: dict[str, str] = {it.network: it.address for it in task.attachments}
         # A worker does not have the specs of other nodes' tasks, which may disable IPv6.
-        has_ipv6 = bool(task.spec.image) and can_use_ipv6(task)
+        has_spec = bool(task.spec.image)
+        has_ipv6 = has_spec and can_use_ipv6(task)
         ports = (task.host_ports or ()) if task.guest is None else task.guest.ports
         rows[task.id] = TaskRow(
             name=replica_name(task),
             service=task.service,
             node=task.node or "",
-            state=state,
-            level=level,
-            problem=problem,
+            state=status.state,
+            level=status.level,
+            problem=status.problem,
             since=task.status.timestamp,
             is_serving=accepts_traffic(task) and task.node not in unreachable,
             addresses=addresses,
             guest="" if task.guest is None else task.guest.kind.value,
             addresses6=_addresses6(addresses, networks) if has_ipv6 else {},
             ports=tuple(map(_describe_port, ports)),
-            restarts=restart_count(task) if task.spec.image else None,
+            restarts=restart_count(task) if has_spec else None,
             reason=task.status.reason,
         )
     return rows
@@ -188,34 +205,42 @@ def _describe_port(port: PortSpec) -> str:
     )
 
 
-def _diagnose(
+def _task_status(
     task: Task, previous: Task | None, unreachable: Collection[str], now: float
-) -> tuple[str, Level, str]:
-    """Return a task's state, level and problem, given the previous task in its slot."""
+) -> _TaskStatus:
+    """Return how a task is doing, given the previous task in its slot."""
+    status = task.status
+    if is_ended(status.state):
+        return _TaskStatus(status.state.name.lower(), "ended", status.error)
+    # The status of a task on an unreachable node is only its last report.
+    if is_ended(task.desired_state):
+        return _TaskStatus(
+            "lost" if task.node in unreachable else "stopping", "ended", status.error
+        )
+    if task.node in unreachable:
+        return _TaskStatus("lost", "critical", "its node is not responding")
+    if task.guest is not None:
+        state = guest_state(task)
+        is_well = state == "connected" and not status.error
+        return _TaskStatus(state, "ok" if is_well else "warning", status.error)
+    if fails_checks(status):
+        return _TaskStatus("unhealthy", "critical", status.error)
+    return _progress(task, previous, now)
+
+
+def _progress(task: Task, previous: Task | None, now: float) -> _TaskStatus:
+    """Return the status of a task that starts or runs, which may have replaced a crashed one."""
     status = task.status
     state = "starting" if status.is_opening else status.state.name.lower()
-    if is_ended(status.state):
-        return status.state.name.lower(), "ended", status.error
-    if is_ended(task.desired_state):
-        return "lost" if task.node in unreachable else "stopping", "ended", status.error
-    level: Level = "warning"
     crash = previous.status if previous is not None and has_failed(previous) else None
-    if task.node in unreachable:
-        state, level, problem = "lost", "critical", "its node is not responding"
-    elif task.guest is not None:
-        state, problem = guest_state(task), status.error
-        level = "ok" if state == "connected" and not problem else "warning"
-    elif fails_checks(status):
-        state, level, problem = "unhealthy", "critical", status.error
-    elif crash is not None and state != "running":
-        state, level, problem = "restarting", "critical", status.error or crash.error
-    elif state != "running":
-        problem = status.error
-    elif crash is not None and now < crash.timestamp + RECENT_S:
-        problem = f"restarted after {crash.error}"
-    else:
-        level, problem = "ok", ""
-    return state, level, problem
+    if state != "running":
+        if crash is not None:
+            return _TaskStatus("restarting", "critical", status.error or crash.error)
+        return _TaskStatus(state, "warning", status.error)
+    # Without this, a replica in a crash loop would look healthy between its crashes.
+    if crash is not None and now < crash.timestamp + RECENT_S:
+        return _TaskStatus(state, "warning", f"restarted after {crash.error}")
+    return _TaskStatus(state, "ok", "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +249,7 @@ class _Entry:
 
     inputs: tuple[object, ...]
     valid_until: float
+    """The Unix time at which the rows change although their inputs do not."""
     service: ServiceRow | None
     """None if the service was removed, or if the tasks are standalone containers."""
     tasks: dict[str, TaskRow]
@@ -258,6 +284,7 @@ class ServiceRows:
         for key in snapshot.services.keys() | snapshot.tasks.by_service.keys():
             service = snapshot.services.get(key)
             group = snapshot.tasks.by_service.get(key, NO_TASKS)
+            # Only the desired count of a global service depends on the nodes.
             nodes = snapshot.nodes if service and service.spec.mode.is_global else None
             health = status_of(problems.get(key, ()), "service")
             inputs = (
@@ -288,8 +315,8 @@ class ServiceRows:
 
 def _valid_until(failed: Mapping[str, EventRow], now: float) -> float:
     """Return the Unix time at which the next warning expires, or infinity."""
-    times = [event.at for event in failed.values()]
-    return min((at + RECENT_S for at in times if at + RECENT_S > now), default=math.inf)
+    expiries = (event.at + RECENT_S for event in failed.values())
+    return min((at for at in expiries if at > now), default=math.inf)
 
 
 def _service_row(
@@ -299,28 +326,19 @@ def _service_row(
     now: float,
     health: tuple[Level, str],
 ) -> ServiceRow:
-    spec, status, endpoint = service.spec, service.update_status, service.endpoint
+    """Return a service's row, given the rows of its tasks and the result of `status_of`."""
+    spec = service.spec
+    endpoint = service.endpoint or Endpoint()
     group = snapshot.tasks.by_service.get(service.id, NO_TASKS)
-    current = [tasks[t.id] for t in group.values() if t.spec_version == service.spec_version]
-    completed = [row for row in current if spec.mode.is_job and row.state == "complete"]
-    completed += [tasks[task.id] for task in completed_replicas(snapshot, service)]
+    up_to_date = [tasks[it.id] for it in group.values() if it.spec_version == service.spec_version]
     live = [row for row in tasks.values() if row.level != "ended"]
-    running = sum(row.state == "running" for row in live)
-    ready = len(completed) + (0 if spec.mode.is_job else running)
-    desired = spec.replicas
-    if spec.mode.is_global:  # a failed task is not replaced on a drained or excluded node
-        usable = EligibleNodes(snapshot).usable(spec.task.placement)
-        relevant = [row for row in tasks.values() if row.level != "ended" or row.node in usable]
-        selected = {row.node for row in relevant if row.level != "ended" or row.state in _FAILED}
-        desired = len(selected | {row.node for row in completed})
-    elif spec.is_scheduled:
-        ready, desired = running, int(bool(service.runs.task))
+    ready, desired = _replica_counts(service, snapshot, tasks, up_to_date)
     level, problem = health
-    vips: dict[str, str] = {
-        v.network: v.address for v in (endpoint or Endpoint()).virtual_addresses
-    }
-    done = sum(row.is_serving for row in current)
-    update = Update(status.state.value, status.message, status.started_at, done) if status else None
+    vips: dict[str, str] = {vip.network: vip.address for vip in endpoint.virtual_addresses}
+    update = None
+    if status := service.update_status:
+        done = sum(row.is_serving for row in up_to_date)
+        update = Update(status.state.value, status.message, status.started_at, done)
     return ServiceRow(
         name=spec.name,
         image=short_image(spec.task.image),
@@ -330,9 +348,9 @@ def _service_row(
         desired=desired,
         level=level,
         problem=problem,
-        networks={a.target: vips.get(a.target, "") for a in spec.task.networks},
-        aliases=sorted({alias for a in spec.task.networks for alias in a.aliases}),
-        ports=[_describe_port(port) for port in (endpoint.ports if endpoint else ())],
+        networks={it.target: vips.get(it.target, "") for it in spec.task.networks},
+        aliases=sorted({alias for it in spec.task.networks for alias in it.aliases}),
+        ports=[_describe_port(port) for port in endpoint.ports],
         hostnames=tuple(map(str, spec.https.locations)) if spec.https else (),
         certificate=_certificate(service, snapshot, now),
         update=update,
@@ -342,11 +360,44 @@ def _service_row(
         balance=spec.settings.traffic.balance.value,
         anti_spoofing=spec.settings.anti_spoofing,
         vips6=_addresses6(vips, snapshot.networks),
-        counts_responses=spec.https is not None
-        and not (spec.https.is_passthrough or spec.https.backend_protocol == "bytes"),
+        counts_responses=_counts_responses(service),
         stack=spec.labels.get(STACK_LABEL, ""),
         activity=_activity(service, live, is_ready=0 < desired <= ready),
     )
+
+
+def _replica_counts(
+    service: Service, snapshot: Snapshot, tasks: Mapping[str, TaskRow], up_to_date: list[TaskRow]
+) -> tuple[int, int]:
+    """Return the numbers of a service's ready and desired replicas.
+
+    `up_to_date` has those of the `tasks` that have the service's current spec.
+    """
+    spec = service.spec
+    running = sum(row.state == "running" and row.level != "ended" for row in tasks.values())
+    # A job is ready when it has completed. Completions with an earlier spec are of an earlier run.
+    completed = [row for row in up_to_date if row.state == "complete"] if spec.mode.is_job else []
+    completed += [tasks[task.id] for task in completed_replicas(snapshot, service)]
+    ready = len(completed) if spec.mode.is_job else len(completed) + running
+
+    if spec.mode.is_global:
+        # A failed task is not replaced on a drained or excluded node.
+        usable = EligibleNodes(snapshot).usable(spec.task.placement)
+        nodes = {row.node for row in completed}
+        for row in tasks.values():
+            awaits_replacement = row.state in _FAILED and row.node in usable
+            if row.level != "ended" or awaits_replacement:
+                nodes.add(row.node)
+        return ready, len(nodes)
+    if spec.is_scheduled:
+        return running, 1 if service.runs.task else 0  # between its runs, nothing is missing
+    return ready, spec.replicas
+
+
+def _counts_responses(service: Service) -> bool:
+    """Return whether the HTTPS proxy can read the status codes of a service's responses."""
+    https = service.spec.https
+    return https is not None and not https.is_passthrough and https.backend_protocol != "bytes"
 
 
 def _activity(service: Service, live: Sequence[TaskRow], *, is_ready: bool) -> str:
