@@ -175,14 +175,18 @@ def _diagnose(
         if crash and age_s < RECENT_S:
             return replace(crash, kind="replica-restarted", task=task)
         return None
+
     if previous is not None and not is_ended(previous.status.state) and not should_run(previous):
         age_s -= previous.spec.stop_grace_s  # it may hold a volume or a port until it stops
+    # While a process is in its start period, a failed health check is normal progress.
     period_s = max(task.spec.health.start_period_s, default_start_period_s(task.service_labels))
     is_in_start_period = status.pid > 0 and age_s < period_s
-    if status.error and (crash or (age_s > CHANGE_TIMEOUT_S and not is_in_start_period)):
+    is_overdue = age_s > CHANGE_TIMEOUT_S and not is_in_start_period
+    if status.error and (crash or is_overdue):
         return Diagnosis(_waiting_kind(status), task, status.error, status.reason)
-    is_waiting = task.desired_state is TaskState.READY and status.state is TaskState.READY
-    is_slow = is_down or (not is_waiting and age_s > SLOW_START_S)
-    if is_slow and not crash:
+    # A task that the managers hold back, such as a standby, is not slow by itself.
+    is_held_back = task.desired_state is TaskState.READY and status.state is TaskState.READY
+    is_slow = age_s > SLOW_START_S and not is_held_back
+    if (is_down or is_slow) and not crash:  # a crash explains more
         return Diagnosis("replica-slow", task, status.error, status.reason)
     return crash
