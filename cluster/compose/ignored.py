@@ -18,7 +18,7 @@ from cluster.compose.mounts import (
     read_tmpfs,
 )
 from cluster.compose.project import SECTIONS, Project
-from cluster.compose.service import always_pulls, is_written_for_compose
+from cluster.compose.service import is_written_for_compose, pull_policy
 from cluster.compose.tree import YamlNode
 
 _ONE_NODE = (
@@ -180,8 +180,10 @@ def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
 
 def _values(service: YamlNode) -> Iterator[_Note]:
     """Yield the values of a service's translated keys that have no effect, or only a part of it."""
-    if service.has("pull_policy") and not always_pulls(service):
-        yield "pull_policy", "is ignored: a node pulls an image when it does not have it"
+    if service.at("pull_policy").text() == "never":
+        yield "pull_policy", "acts like `missing`: a node pulls an image when it does not have it"
+    elif service.has("pull_policy") and pull_policy(service) is None:
+        yield "pull_policy", "is ignored: only `always` and `missing` decide when an image changes"
     for item in service.at("security_opt").items():
         if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
             yield f"security_opt: {item.text()}", _UNSUPPORTED

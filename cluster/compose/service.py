@@ -8,6 +8,7 @@ omitted, and some keys that Docker silently drops are applied, such as `tmpfs`, 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from enum import Enum, auto
 from typing import cast
 
 from cluster.compose.devices import device_labels
@@ -127,9 +128,24 @@ def has_implied_defaults(node: YamlNode) -> bool:
     return node.has("deploy") and not is_job and DEFAULTS_LABEL not in labels(deploy.at("labels"))
 
 
-def always_pulls(node: YamlNode) -> bool:
-    """Return whether a service has `pull_policy: always`, the only value with an effect."""
-    return node.at("pull_policy").text() == "always"
+class PullPolicy(Enum):
+    """What becomes of a deployed service when its tag moves."""
+
+    ALWAYS = auto()
+    """It gets the new image."""
+    MISSING = auto()
+    """It keeps its image."""
+
+
+def pull_policy(node: YamlNode) -> PullPolicy | None:
+    """Return the `pull_policy` of a service, or None if it has none, or one without an effect."""
+    match node.at("pull_policy").text():
+        case "always":
+            return PullPolicy.ALWAYS
+        case "missing" | "if_not_present" | "never":
+            return PullPolicy.MISSING
+        case _:
+            return None
 
 
 def with_compose_defaults(spec: Json, node: YamlNode) -> Json:

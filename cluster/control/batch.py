@@ -69,6 +69,7 @@ def decide_all(
         lambda state: orchestrator.decide(state, now, rng, services),
         lambda state: allocator.decide(state, now, services, index, barrier),
         lambda state: assign.decide(state, now, barrier),
+        lambda state: stateful.record_images(state, services),
         # Record an outage while the task that served last still exists.
         lambda state: outages.decide(state, now, services),
         # Trim the history of tasks that have ended.

@@ -32,9 +32,11 @@ from cluster.model.node import Availability, Node, NodeState, can_start_tasks, n
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, default_hostname, is_standalone, slot_name
 from cluster.model.volume import (
+    LAST_IMAGES,
     RESTORED,
     VolumeBinding,
     is_at_most_one,
+    keeps_identity,
     local_mounts,
     mounted_volumes,
     volume_name,
@@ -565,6 +567,36 @@ def _last_scheduled(tasks: Group) -> list[Task]:
     return [slot.newest for slot in slots_of(scheduled).values()]
 
 
+def record_images(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
+    """Return the changes that give each binding the image of its replica's latest task.
+
+    Args:
+        snapshot: The cluster state.
+        services: The services to process, or None for all.
+    """
+    if snapshot.level < LAST_IMAGES.level:  # COMPAT(0.5): its managers would drop the image.
+        return []
+    return [
+        PutVolumeBinding(binding)
+        for service in (snapshot.services if services is None else services)
+        for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(_last_scheduled)
+        for binding in _with_new_image(snapshot, task)
+    ]
+
+
+def _with_new_image(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
+    """Yield the bindings of a task's replica that lack its image, with that image."""
+    settings = service_settings(snapshot, task)
+    is_kept = "@" in task.spec.image and keeps_identity(task, settings)
+    image = task.spec.image if is_kept else ""
+    for volume in written_volumes(task, settings):
+        recorded = snapshot.volumes.get(volume, {}).get(slot_name(task))
+        if recorded is None or recorded.is_released or recorded.image == image:
+            continue
+        if not locked_nodes(snapshot, volume):  # or it could undo a move that completes meanwhile
+            yield replace(recorded, image=image)
+
+
 def unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
     """Yield the volume bindings that a service's tasks imply but the snapshot lacks.
 
@@ -597,14 +629,14 @@ def _unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBindin
 
 
 def _bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
-    """Return the bindings of a task on a node, with the hostnames that are already recorded."""
+    """Return the bindings of a task on a node, with the hostname and image recorded so far."""
     # A derived job is short-lived, so it binds its volumes on behalf of its parent.
     service = task.service_settings.job_of or task.service_name
     bindings: list[VolumeBinding] = []
     for volume in written_volumes(task, service_settings(snapshot, task)):
         binding = VolumeBinding(volume, service, task.slot, node.id, node_name(node))
         recorded = _recorded(snapshot, binding) or binding
-        bindings.append(replace(binding, hostname=recorded.hostname))
+        bindings.append(replace(binding, hostname=recorded.hostname, image=recorded.image))
     return bindings
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from cluster.images.catalog import Entry
 from cluster.images.manifest import ImageDescription
-from cluster.images.reference import UNNAMED, Reference, parse_reference
+from cluster.images.reference import UNNAMED, Reference, is_image_id, parse_reference
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 
 KEEP_S = 7 * 86400.0
@@ -23,8 +22,6 @@ It is not 0, because a service that has just stopped may be about to restart wit
 DISK_FULL_RATIO = 0.85
 """Fraction of used disk space above which the disk counts as nearly full."""
 _ALGORITHM = "sha256:"
-_ID_PREFIX = re.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
-_SHORT_ID_CHARS = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,16 +80,6 @@ class StoredImage:
     def size_bytes(self) -> int:
         """Total size of the files in all layers of the image."""
         return sum(layer.size_bytes for layer in self.layers)
-
-
-def is_id_prefix(name: str) -> bool:
-    """Return whether `name` could be an image ID or a prefix of one, like `3f5` or `cafe`."""
-    return _ID_PREFIX.fullmatch(name) is not None
-
-
-def is_image_id(name: str) -> bool:
-    """Return whether `name` is an image ID or a short ID, and is too long to be meant as a name."""
-    return is_id_prefix(name) and len(name) >= _SHORT_ID_CHARS
 
 
 def check_new_tag(name: Reference) -> None:

@@ -32,6 +32,8 @@ _LOOPBACK = re.compile(r"127(?:\.(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])
 _HUB_ALIASES = ("", "index.docker.io", "registry-1.docker.io")
 _IDENTIFIER = re.compile(r"[a-f0-9]{64}")
 _SHA256 = re.compile(r"sha256:[a-f0-9]{64}")
+_ID_PREFIX = re.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
+_SHORT_ID_CHARS = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,3 +155,13 @@ def _split_domain(text: str) -> tuple[str, str]:
     if domain == HUB and "/" not in path:
         path = _OFFICIAL + path
     return domain, path
+
+
+def is_id_prefix(name: str) -> bool:
+    """Return whether `name` could be an image ID or a prefix of one, like `3f5` or `cafe`."""
+    return _ID_PREFIX.fullmatch(name) is not None
+
+
+def is_image_id(name: str) -> bool:
+    """Return whether `name` is an image ID or a short ID, and is too long to be meant as a name."""
+    return is_id_prefix(name) and len(name) >= _SHORT_ID_CHARS

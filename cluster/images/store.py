@@ -47,7 +47,7 @@ from cluster.images.image import (
     OnProgress,
     Progress,
 )
-from cluster.images.inventory import Layer, StoredImage, find, is_id_prefix, is_image_id
+from cluster.images.inventory import Layer, StoredImage, find
 from cluster.images.layers import Layers, LayerSource
 from cluster.images.leases import CopyLeases, ImageLeases
 from cluster.images.locks import locked
@@ -62,7 +62,7 @@ from cluster.images.manifest import (
     read_manifest_or_index_untrusted,
     read_manifest_untrusted,
 )
-from cluster.images.reference import UNNAMED, Reference, parse_reference
+from cluster.images.reference import UNNAMED, Reference, is_id_prefix, is_image_id, parse_reference
 from cluster.images.registry import Registry
 from cluster.images.removal import removal_advice
 from cluster.images.space import DiskSpace

@@ -29,6 +29,7 @@ RESTORED = "(restored)"
 No service can have this name, so it counts as a removed one, whose successors follow its volume.
 """
 CURRENT_COPIES = Since(3, "records of the current copies of volumes")
+LAST_IMAGES = Since(3, "records of the images that have used volumes")
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
 _NOT_DATA = re.compile(
     r"/(dev|proc|sys|run|var/run|lib/modules|tmp/\.X11-unix)(/.*)?"
@@ -65,6 +66,11 @@ class VolumeBinding:
     """The default hostname of the replica's tasks (`cluster.state.kept_hostnames`), or ""."""
     exported_hostnames: Annotated[tuple[tuple[str, str], ...], KEPT_HOSTNAMES] = ()
     """For the service `RESTORED`, the `owner` and `hostname` of each binding in the export."""
+    image: Annotated[str, LAST_IMAGES] = ""
+    """The image of the replica's latest task if it has a digest, or else "".
+
+    A deployment that creates the service again can then give the data the same version.
+    """
 
     @property
     def owner(self) -> str:
@@ -122,6 +128,14 @@ def is_node_bound(spec: TaskSpec, settings: ServiceSettings) -> bool:
     return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, settings))
 
 
+def has_own_data(spec: TaskSpec, settings: ServiceSettings) -> bool:
+    """Return whether each replica with this spec writes to local storage that it does not share.
+
+    Unless its service is global, such a replica `keeps_identity`.
+    """
+    return is_node_bound(spec, settings) and not settings.shares_volumes
+
+
 def keeps_identity(task: Task, settings: ServiceSettings) -> bool:
     """Return whether a task's replica has data of its own, so that no other can stand in for it.
 
@@ -131,7 +145,7 @@ def keeps_identity(task: Task, settings: ServiceSettings) -> bool:
         task: The task.
         settings: The settings of its service.
     """
-    return bool(task.slot) and is_node_bound(task.spec, settings) and not settings.shares_volumes
+    return bool(task.slot) and has_own_data(task.spec, settings)
 
 
 def unbound_paths(spec: TaskSpec, settings: ServiceSettings) -> list[str]:
@@ -157,7 +171,7 @@ def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
     """
     if settings.at_most_one is not None:
         return settings.at_most_one
-    return is_node_bound(spec, settings) and not settings.shares_volumes
+    return has_own_data(spec, settings)
 
 
 def exclusive_sources(spec: TaskSpec, settings: ServiceSettings) -> set[str]:

@@ -23,7 +23,7 @@ import msgspec
 
 from cluster.aio.storage import StorageGuard
 from cluster.images.image import DiskFullError, Image, ImageError, OnProgress
-from cluster.images.inventory import is_image_id
+from cluster.images.reference import is_image_id
 from cluster.linux.atomic_file import write_private
 from cluster.linux.damage import read_derived
 from cluster.linux.state_version import encode_json

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from cluster.client.json_object import JsonObject
 from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import Json
-from cluster.compose.service import always_pulls
+from cluster.compose.service import PullPolicy, pull_policy
 from cluster.compose.stack import Stack
 from cluster.model.problems import CLEAN_EXIT_REMEDY
 from cluster.model.stack.purpose import FINAL_CONDITIONS, Purpose
@@ -80,7 +80,8 @@ class Completions:
     def with_fixed_image(self) -> frozenset[str]:
         """Return the completed one-off tasks that do not follow their tags."""
         definitions = self._stack.definitions["service"]
-        return frozenset(it for it in self.one_off_tasks if not always_pulls(definitions[it]))
+        policies = {it: pull_policy(definitions[it]) for it in self.one_off_tasks}
+        return frozenset(it for it in policies if policies[it] is not PullPolicy.ALWAYS)
 
     def compared(self, desired: Json) -> Json:
         """Return a spec as the managers compare it with its tasks, to decide on a replacement.

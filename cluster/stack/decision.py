@@ -7,7 +7,7 @@ relative mounts and an image's `VOLUME` paths (`storage`).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.client.json_object import JsonObject
@@ -16,15 +16,17 @@ from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
 from cluster.stack.defaults import with_deployed_defaults
 from cluster.stack.derived_jobs import derived_job
+from cluster.stack.images.requests import RequestReader, is_bound
 from cluster.stack.images.selection import (
     ImageChoice,
     ImageRequest,
     choose_image,
+    is_tag,
     possible_choices,
-    read_request,
 )
 from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
+from cluster.stack.specs import image_of
 from cluster.stack.storage.relative_mounts import resolve_mounts
 from cluster.stack.storage.renamed_sources import check_renamed_sources
 from cluster.stack.storage.shared_volumes import with_shared_volumes
@@ -61,14 +63,17 @@ def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> De
         check_renamed_sources(stack, observed.deployed, observed.nodes)
     stack = _volume_decider(stack, observed).decide(declared, observed.node_volumes, frozen)
     stack = replace(stack, services=with_shared_volumes(stack.services))
+    stack = replace(stack, notes=[*stack.notes, *_policy_notes(stack, inputs, observed)])
     return Decision(_with_pre_start_jobs(stack), images)
 
 
-def image_requests(inputs: Inputs, services: Mapping[str, JsonObject]) -> dict[str, ImageRequest]:
-    """Return the image request of each service and `pre_start` job, given the deployed services."""
+def image_requests(
+    inputs: Inputs, services: Mapping[str, JsonObject], bindings: Sequence[JsonObject]
+) -> dict[str, ImageRequest]:
+    """Return the image request of each service and `pre_start` job, by name."""
     specs = map(JsonObject, _with_pre_start_jobs(inputs.stack).services)
-    mode = inputs.options.resolve_image
-    return {it.text("Name"): read_request(it, services, inputs.built, mode) for it in specs}
+    reader = _request_reader(inputs, services, bindings)
+    return {it.text("Name"): reader.read(it) for it in specs}
 
 
 def volume_questions(inputs: Inputs, observed: Observations) -> NodeQuestions:
@@ -83,17 +88,43 @@ def volume_questions(inputs: Inputs, observed: Observations) -> NodeQuestions:
     declared = _declared_paths(_choose_images(inputs, observed, frozen), observed)
     stack = _with_defaults_and_mounts(inputs, observed, declared)
     possible_paths: dict[str, set[str]] = {}
-    for name, request in image_requests(inputs, observed.services).items():
+    for name, request in image_requests(inputs, observed.services, observed.bindings).items():
         possible_paths[name] = set()
         for choice in possible_choices(request, observed.images, frozen):
             possible_paths[name].update(observed.declared_volumes.get(choice.reference) or ())
     return _volume_decider(stack, observed).questions(possible_paths)
 
 
+def _request_reader(
+    inputs: Inputs, services: Mapping[str, JsonObject], bindings: Sequence[JsonObject]
+) -> RequestReader:
+    return RequestReader(
+        inputs.stack, services, bindings, inputs.built, inputs.options.resolve_image
+    )
+
+
+def _policy_notes(stack: Stack, inputs: Inputs, observed: Observations) -> Iterator[str]:
+    """Mention `pull_policy` for each service that gets its first data, and will need one."""
+    reader = _request_reader(inputs, observed.services, observed.bindings)
+    for spec in map(JsonObject, stack.services):
+        name = spec.text("Name")
+        image = image_of(spec)
+        can_move = is_tag(image) and image not in inputs.built.names
+        if not can_move or reader.has_policy(name, image):
+            continue
+        was_bound = name in observed.services and is_bound(observed.services[name].at("Spec"))
+        if not was_bound and is_bound(spec):
+            yield (
+                f"{name} has data, so deployments fail once the tag {image} moves. Add "
+                "`pull_policy: missing` to keep its image, or `pull_policy: always` to follow "
+                "the tag"
+            )
+
+
 def _choose_images(
     inputs: Inputs, observed: Observations, frozen: frozenset[str]
 ) -> dict[str, ImageChoice]:
-    requests = image_requests(inputs, observed.services)
+    requests = image_requests(inputs, observed.services, observed.bindings)
     return {name: choose_image(it, observed.images, frozen) for name, it in requests.items()}
 
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
-from cluster.stack.images.selection import BuiltImages, ResolveMode
+from cluster.stack.images.requests import ResolveMode
+from cluster.stack.images.selection import BuiltImages
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,7 +25,8 @@ class DeployOptions:
     builder: str
     build: bool | None
     """True for `--build`, False for `--no-build`, and None without either."""
-    resolve_image: ResolveMode
+    resolve_image: ResolveMode | None
+    """None leaves the choice to each service."""
     has_login: bool
     """Whether to send the user's registry credentials."""
     is_detached: bool

@@ -6,6 +6,7 @@ Requests that do not depend on each other are sent together, because each costs 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Mapping
 from dataclasses import replace
 
 from cluster.client.api import Client
@@ -15,6 +16,7 @@ from cluster.stack.completions import Completions
 from cluster.stack.decision import image_requests, volume_questions
 from cluster.stack.defaults import with_deployed_defaults
 from cluster.stack.images.resolver import look_up_all
+from cluster.stack.images.selection import Lookup
 from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
 from cluster.stack.storage.local_sources import read_local_sources
@@ -50,8 +52,8 @@ def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None)
     started = started_tasks(services, tasks.items(), nodes.items())
     completions = Completions(stack, services, current_tasks.items(), nodes.items())
 
-    requests = image_requests(inputs, services)
-    known = earlier.images.lookups if earlier else {}
+    requests = image_requests(inputs, services, bindings.items())
+    known: Mapping[str, Lookup] = earlier.images.lookups if earlier else {}
     images = look_up_all(daemon, requests.values(), known, has_login=inputs.options.has_login)
 
     survey = VolumeSurvey(daemon, info.text("Swarm.NodeID"), nodes.items())

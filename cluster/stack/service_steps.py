@@ -17,10 +17,11 @@ from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange, differences
 from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.release import PEERS_HEADER
+from cluster.model.syntax.text import short_image
 from cluster.stack.decision import Decision
 from cluster.stack.derived_jobs import parent_of
 from cluster.stack.images.resolver import LOGIN_HEADER
-from cluster.stack.images.selection import ImageRequest
+from cluster.stack.images.selection import ImageChoice, ImageRequest, is_version_of
 from cluster.stack.object_steps import ObjectPlanner
 from cluster.stack.observations import Observations
 from cluster.stack.report import Report
@@ -42,6 +43,15 @@ _HELD_BACK = (
     "it has completed, and does not run again although {tag} has changed. To run it, use "
     "`hivewire service update --image {tag} {service}`. To run it for each new image, add "
     "`pull_policy: always`"
+)
+_CHOOSE_POLICY = """
+  It has data, so add one of these lines to the service:
+    pull_policy: missing  # keep its image
+    pull_policy: always   # follow the tag
+  To follow all tags this time only, pass `--resolve-image always`"""
+_KEEPS_OTHER = (
+    "`pull_policy` keeps {running}, which it got outside of this file, instead of {tag}. Correct "
+    "`image` or, to replace it, run `hivewire service update --image`"
 )
 _KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image changed`."
 _SKIP_LOOKUPS = (
@@ -103,6 +113,8 @@ class ServicePlanner:
     def draft(self) -> list[Step]:
         """Return a step that creates or updates each service."""
         steps = [self._draft(name) for name in self._specs]
+        for name, choice in self._images.items():
+            self._report_moved_tag(name, choice)
         self._check_lookups()
         return steps
 
@@ -142,10 +154,6 @@ class ServicePlanner:
         choice = self._images[name]
         spec = choice.image.applied_to(self._specs[name])
         headers = choice.login
-        # A `pre_start` job that shares the image needs no warning of its own.
-        if choice.is_held_back and choice.request.source == name:
-            warning = _HELD_BACK.format(tag=choice.request.image, service=name)
-            self._report.warnings.append((name, warning))
         existing = self._existing.get(name)
         is_recreated = existing is not None and must_recreate(existing, spec)
         if existing is None:
@@ -186,6 +194,21 @@ class ServicePlanner:
         for text in response.texts("Warnings"):
             self._report.print_warning(name, text)
 
+    def _report_moved_tag(self, name: str, choice: ImageChoice) -> None:
+        """Reject or warn if a service does not get the image that its tag has."""
+        tag = choice.request.image
+        if choice.unrequested is not None:
+            # The line that decides for a `pre_start` job belongs to its parent.
+            owner = parent_of(self._specs[name]) or name
+            self._report.reject("service", owner, _undecided(choice.reference, choice.unrequested))
+        if choice.request.source != name:  # that service gets the warning
+            return
+        if choice.is_held_back:
+            self._report.warnings.append((name, _HELD_BACK.format(tag=tag, service=name)))
+        elif choice.request.is_kept_by_policy and not is_version_of(choice.reference, tag):
+            warning = _KEEPS_OTHER.format(running=short_image(choice.reference), tag=tag)
+            self._report.warnings.append((name, warning))
+
     def _check_lookups(self) -> None:
         """Reject the services whose tags may have moved, and name one remedy for all of them."""
         rejected: list[ImageRequest] = []
@@ -211,6 +234,15 @@ class ServicePlanner:
         is_single = "Replicated" in parent.fields("Mode") and parent.number(_REPLICAS) <= 1
         if not is_single or parent.text("TaskTemplate.RestartPolicy.Condition") == "none":
             self._report.reject("service", job, _NOT_INTERRUPTIBLE)
+
+
+def _undecided(running: str, tagged: str) -> str:
+    """Return the error for a service with data whose tag may no longer be its `running` image."""
+    if "@" in running:
+        cause = f"its image is {short_image(running)}, but the tag is now {short_image(tagged)}"
+    else:
+        cause = f"it runs {running} without a digest, so its tag may have moved"
+    return cause + _CHOOSE_POLICY
 
 
 def _replaces_tasks(stored: Json, desired: Json) -> bool:

@@ -53,6 +53,34 @@ with `file`. A change of the result causes a rolling update.
 - A service that release 0.5 or Docker's client deployed keeps its public files, with a note. To
   apply these rules to it, add `com.docker.stack.file-modes: 'true'` to its `deploy.labels`.
 
+## Moved tags
+
+`hivewire stack deploy` looks up each tag, and pins its service to the digest. If the tag has moved
+since the last deployment, the first matching row applies:
+
+| Case | The service |
+|---|---|
+| The stack builds the image, or `image` has changed | Gets the new image |
+| It is a completed one-off task without `pull_policy: always` | Keeps its image |
+| `--resolve-image always` is given | Gets the new image |
+| `--resolve-image changed` or `never` is given | Keeps its image |
+| `pull_policy: always` | Gets the new image |
+| `pull_policy: missing` | Keeps its image. The tag is not looked up. |
+| It has data of its own | Fails the deployment before the first change |
+| Any other service | Gets the new image |
+
+- A service has data of its own if it is [bound to a node](../guides/volumes.md), is not global, and
+  does not share its volumes.
+- A `pre_start` step has the policy of its service. A [migration](../guides/migrations.md) without a
+  policy has that of a service which waits for it and has the same `image`.
+- The table also applies after `stack rm`, as long as the service's volumes are bound, unless the
+  service was removed before the last node was upgraded to 0.6.
+- A bound service that was deployed without a digest counts as if its tag had moved. Until it gets a
+  digest, it runs the image that its node has stored under the tag. That changes if the tag is
+  pulled or loaded on that node, if the image is pruned, or if the volume moves.
+- `docker stack deploy` rejects `pull_policy`, and follows every tag unless you pass
+  `--resolve-image changed`.
+
 ## Differences from docker compose
 
 Variables, env files, merging, `extends`, `include`, profiles and the short syntaxes give the same
@@ -152,8 +180,8 @@ _NOTES: Mapping[str, str] = {
     ),
     "services.*.ports.protocol": "`tcp` or `udp`.",
     "services.*.pull_policy": (
-        "`always` repeats a completed [one-off task](../guides/compose.md#one-off-tasks) when its "
-        "tag moves. Other values are ignored."
+        "`always` follows a [moved tag](#moved-tags). `missing`, `if_not_present` and `never` keep "
+        "the image. Other values are ignored."
     ),
     "services.*.read_only": _IMAGES_ONLY,
     "services.*.restart": (

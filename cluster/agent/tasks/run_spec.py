@@ -13,7 +13,7 @@ from cluster.model.label_names import STACK_LABEL
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, expand_variable, values_of
-from cluster.model.volume import is_node_bound, local_mounts, slot_key
+from cluster.model.volume import is_node_bound, keeps_identity, local_mounts, slot_key
 from cluster.runtime.base import RunSpec
 from dataplane.dns.upstreams import TIMEOUT_S_MAX, UpstreamOptions, upstream_options
 
@@ -70,7 +70,6 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
     name = spec.hostname or (node.hostname if is_on_host else "") or hostname(task)
     addresses = [attachment.address for attachment in task.attachments] or [_OWN_ADDRESS]
     hosts = ((node.gateway if a == HOST_GATEWAY else a, n) for a, n in spec.hosts)
-    history = task.history or SlotHistory()
     return RunSpec(
         task_id=task.id,
         name=task_name(task),
@@ -101,11 +100,22 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         nano_cpus_max=spec.limits.nano_cpus,
         pids_max=spec.limits.pids,
         is_standby=task.standby_for is not None,
-        is_restart=history.is_restart and history.last_good_node == task.node,
+        is_restart=_reuses_image(task),
         is_standalone=is_standalone(task),
         keeps_layer=is_standalone(task),
         is_durable=is_standalone(task) and not task.is_removed_at_end,
     )
+
+
+def _reuses_image(task: Task) -> bool:
+    """Return whether a task runs the stored image of its tag, instead of resolving the tag again.
+
+    A restart must not depend on the registry. A replica with data must not get another image
+    merely because its task is replaced.
+    """
+    history = task.history or SlotHistory()
+    is_restart = history.is_restart and history.last_good_node == task.node
+    return is_restart or (not is_standalone(task) and keeps_identity(task, task.service_settings))
 
 
 def _bound_targets(task: Task, filled: TaskSpec) -> tuple[str, ...]:

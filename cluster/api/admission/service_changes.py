@@ -61,7 +61,7 @@ from cluster.model.service import (
     differs_only_in_update_settings,
     with_order_of,
 )
-from cluster.model.volume import exclusive_sources
+from cluster.model.volume import exclusive_sources, has_own_data
 from cluster.state.changes import ABSENT, PutService
 from cluster.state.ports import check_ingress
 from cluster.state.snapshot import Snapshot
@@ -120,7 +120,9 @@ def update_change(
     if body is None:
         spec = _previous(service)
     else:
-        spec = with_local_image(_resolve(read_service_spec(body), snapshot), snapshot, images or {})
+        spec = _resolve(read_service_spec(body), snapshot)
+        if not _keeps_pulled_image(service.spec, spec):
+            spec = with_local_image(spec, snapshot, images or {})
         spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
     _check_unchangeable(service.spec, spec)
@@ -189,6 +191,16 @@ def spec_warnings(
 def _current_spec(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec | None:
     """Return the spec that `spec` replaces, or None if the service is new."""
     return next((it.spec for it in snapshot.services.values() if it.spec.name == spec.name), None)
+
+
+def _keeps_pulled_image(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Return whether a service with data names the same image from a registry as before.
+
+    If that is a tag, an upload may have taken it since. An update that does not ask for the upload,
+    such as a change of the replica count, must not switch the service to it.
+    """
+    is_same_image = new.task.image == old.task.image and not old.task.is_image_local
+    return is_same_image and not old.mode.is_global and has_own_data(old.task, old.settings)
 
 
 def _differs_only_in_login(old: ServiceSpec, new: ServiceSpec) -> bool:

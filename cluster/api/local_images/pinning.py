@@ -17,8 +17,7 @@ import msgspec
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.fields import as_object
 from cluster.api.local_images.tags import LocalNames, read_local_names
-from cluster.images.inventory import is_image_id
-from cluster.images.reference import Reference, parse_reference
+from cluster.images.reference import Reference, is_image_id, parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import ConflictError
 from cluster.model.local_image import taken_message, unconfirmed_message

@@ -172,6 +172,7 @@ def _view(snapshot: Snapshot, binding: VolumeBinding) -> Json:
         "Name": binding.volume,
         "Owner": binding.owner,
         "Slot": binding.slot,
+        "Image": binding.image,
         "NodeID": binding.node,
         "Node": binding.node_name if node is None else node_name(node),
         "Moving": binding.node in locked_nodes(snapshot, binding.volume),

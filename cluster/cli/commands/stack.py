@@ -102,9 +102,9 @@ def _file_options(function: _Function) -> _Function:
 @click.option(
     "--resolve-image",
     type=click.Choice(["always", "changed", "never"]),
-    default="always",
-    show_default=True,
-    help="When to query the registry to resolve image digests and supported platforms.",
+    help="When to query the registry to resolve image digests and supported platforms. Overrides "
+    "each `pull_policy`. By default, tags are followed, but a moved tag of a service with data "
+    "fails the deployment unless the service has a `pull_policy`.",
 )
 @_registry_auth_option
 @detach_options
@@ -125,7 +125,7 @@ def deploy(
     dry_run: bool,
     builder: str,
     build: bool | None,
-    resolve_image: str,
+    resolve_image: str | None,
     with_registry_auth: bool,
     detach: bool,
     quiet: bool,
@@ -142,7 +142,7 @@ def deploy(
     after the last stage.
     """
     from cluster.stack.deploy import deploy_stack  # noqa: PLC0415
-    from cluster.stack.images.selection import ResolveMode  # noqa: PLC0415
+    from cluster.stack.images.requests import ResolveMode  # noqa: PLC0415
     from cluster.stack.inputs import DeployOptions  # noqa: PLC0415
 
     options = DeployOptions(
@@ -154,7 +154,7 @@ def deploy(
         is_dry_run=dry_run,
         builder=builder,
         build=build,
-        resolve_image=ResolveMode(resolve_image),
+        resolve_image=ResolveMode(resolve_image) if resolve_image else None,
         has_login=with_registry_auth,
         is_detached=detach,
         quiet=quiet,

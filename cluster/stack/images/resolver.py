@@ -19,7 +19,6 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.compose.build import Build
 from cluster.compose.fields import Json
-from cluster.images.inventory import is_image_id
 from cluster.images.reference import parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import InvalidArgumentError
@@ -31,6 +30,7 @@ from cluster.stack.images.selection import (
     ImageRequest,
     Lookup,
     PinnedImage,
+    is_tag,
 )
 
 DOCKER_HUB = "docker.io"
@@ -81,11 +81,6 @@ def look_up(daemon: Client, image: str, login: Headers) -> Lookup:
         return FailedLookup(image, error.status, error.reason, is_tag=is_tag(image))
     pinned = replace(reference, digest=response.text("Descriptor.digest"))
     return PinnedImage(pinned.familiar(), [_platform(it) for it in response.items("Platforms")])
-
-
-def is_tag(image: str) -> bool:
-    """Return whether a reference can move, unlike a digest, an image ID or a host's program."""
-    return is_container_image(image) and "@" not in image and not is_image_id(image)
 
 
 def _platform(found: JsonObject) -> Json:

@@ -8,29 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from http import HTTPStatus
 
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import IMAGE_LABEL, Json
-from cluster.images.reference import parse_reference
+from cluster.compose.fields import Json
+from cluster.images.reference import is_image_id, parse_reference
+from cluster.model.container import is_container_image
+from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
-from cluster.stack.derived_jobs import parent_of
-from cluster.stack.specs import CONTAINER, image_of
+from cluster.stack.specs import CONTAINER
 
 Headers = Mapping[str, str]
 _PLACEMENT = "TaskTemplate.Placement"
 _DENIALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 """Docker Hub also denies access to a repository that does not exist."""
-
-
-class ResolveMode(StrEnum):
-    """The value of `--resolve-image`: which images are looked up."""
-
-    ALWAYS = "always"
-    CHANGED = "changed"
-    """Only those that a service does not run yet."""
-    NEVER = "never"
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,12 +106,16 @@ class ImageRequest:
     image: str
     """The reference in the file."""
     deployed: PinnedImage | None
-    """The running image, if it was deployed with the same `image` key, and so may be kept."""
+    """The image that may be kept: the last one that the service has had for this `image` key."""
     source: str
-    """The service that runs `deployed`: this one, or the parent of a `pre_start` job."""
-    is_built: bool
-    query: str | None
+    """The service that runs `deployed`: this one, or one whose version a job must have."""
+    query: str | None = None
     """The reference to look up, if any."""
+    is_built: bool = False
+    is_kept_by_policy: bool = False
+    """Whether `pull_policy` keeps `deployed`, wherever the tag has moved."""
+    is_undecided: bool = False
+    """Whether the service has data, and nothing says if it should follow its tag."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +130,8 @@ class ImageChoice:
     """The failure, unless the answer would have been ignored."""
     is_held_back: bool = False
     """Whether a frozen service keeps its image, although its tag has moved."""
+    unrequested: str | None = None
+    """The image that the tag has now, if the service is undecided and may be running another."""
 
     @property
     def reference(self) -> str:
@@ -142,44 +139,21 @@ class ImageChoice:
         return self.image.reference
 
 
-def read_request(
-    spec: JsonObject, services: Mapping[str, JsonObject], built: BuiltImages, mode: ResolveMode
-) -> ImageRequest:
-    """Return the request of a desired spec, given the stack's deployed services by name."""
-    image = image_of(spec)
-    source, deployed = _deployed_image(spec, services)
-    is_built = image in built.names
-    if is_built:
-        query = _uploaded(image, built)
-    elif mode is ResolveMode.ALWAYS or (mode is ResolveMode.CHANGED and deployed is None):
-        query = image
-    else:
-        query = None
-    return ImageRequest(
-        image=image, deployed=deployed, source=source, is_built=is_built, query=query
-    )
+def is_tag(image: str) -> bool:
+    """Return whether a reference can move, unlike a digest, an image ID or a host's program."""
+    return is_container_image(image) and "@" not in image and not is_image_id(image)
 
 
-def _deployed_image(
-    spec: JsonObject, services: Mapping[str, JsonObject]
-) -> tuple[str, PinnedImage | None]:
-    """Return the name and the image of the service that runs a spec's `image` key, if one does.
-
-    The parent of a `pre_start` job comes first, so that both run the same version.
-    """
-    key = spec.fields("Labels").get(IMAGE_LABEL)
-    for name in (parent_of(spec), spec.text("Name")):
-        if name in services and services[name].fields("Spec.Labels").get(IMAGE_LABEL) == key:
-            stored = services[name].at("Spec")
-            return name, PinnedImage(image_of(stored), stored.get(f"{_PLACEMENT}.Platforms"))
-    return spec.text("Name"), None
-
-
-def _uploaded(image: str, built: BuiltImages) -> str | None:
-    """Return the reference of this deployment's upload, whose tag another client may have moved."""
-    if image not in built.digests:
-        return None
-    return replace(parse_reference(image), digest=built.digests[image]).familiar()
+def is_version_of(pinned: str, image: str) -> bool:
+    """Return whether the reference `pinned` can be the result of a lookup of `image`."""
+    if "@" in image:
+        return digest_of(pinned) == digest_of(image)
+    if not is_tag(image):  # the manager replaces an image ID with a name
+        return True
+    try:
+        return parse_reference(pinned).tagged == parse_reference(image).tagged
+    except InvalidArgumentError:
+        return False
 
 
 def choose_image(request: ImageRequest, facts: ImageFacts, frozen: frozenset[str]) -> ImageChoice:
@@ -210,6 +184,8 @@ def choose_image(request: ImageRequest, facts: ImageFacts, frozen: frozenset[str
     if is_frozen:
         has_moved = "@" in unchanged.reference and found.reference != unchanged.reference
         return replace(unchanged, is_held_back=has_moved)
+    if request.is_undecided and digest_of(found.reference) != digest_of(unchanged.reference):
+        return replace(unchanged, unrequested=found.reference)
     return replace(unchanged, image=found)
 
 

@@ -183,11 +183,13 @@ def _has_configuration(choice: ImageChoice) -> bool:
 
 
 def _may_ask_registry(request: ImageRequest, facts: ImageFacts) -> bool:
-    """Return whether the registry has just answered for this image.
+    """Return whether the registry has just answered for this image, or had no need to.
 
     Otherwise, it is down, or the user has asked for no lookups. The name of a build must never
     reach a registry, where anyone might own it.
     """
+    if request.is_kept_by_policy:  # the registry is asked only about the digest that runs
+        return request.deployed is not None and "@" in request.deployed.reference
     if request.is_built or request.query is None:
         return False
     return isinstance(facts.lookups[request.query], PinnedImage)

@@ -31,7 +31,7 @@ from cluster.api.http.filters import read_filters_untrusted
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.standalone.containers import CreateContainer
-from cluster.images.inventory import is_id_prefix, is_image_id
+from cluster.images.reference import is_id_prefix, is_image_id
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
     InvalidArgumentError,

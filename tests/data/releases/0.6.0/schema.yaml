@@ -1494,6 +1494,7 @@ cluster.model.task.TaskStatus:
 cluster.model.volume.VolumeBinding:
   exported_hostnames: [vartuple(tuple(str str)), true, 3]
   hostname: [str, true, 3]
+  image: [str, true, 3]
   is_released: [bool, true, 0]
   node: [str, false, 0]
   node_name: [str, false, 0]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
-from cluster.model.container import ContainerOptions, DnsOptions, NodeNetwork
+from cluster.model.container import ContainerOptions, DnsOptions, Mount, MountKind, NodeNetwork
 from cluster.model.labels import read_settings
 from cluster.model.task import short_id
 from tests.unit.agent.objects import task
@@ -71,3 +71,12 @@ def test_only_the_service_label_allows_socketcall() -> None:
     settings = read_settings({"hivewire.allow-socketcall": "true"})
     assert build_run_spec(replace(task(), service_settings=settings), NODE).allows_socketcall
     assert not build_run_spec(task(), NODE).allows_socketcall
+
+
+def test_replica_with_data_does_not_resolve_its_tag_again() -> None:
+    stateless = task(1)
+    mounts = (Mount(MountKind.VOLUME, "/data", "data"),)
+    bound = replace(stateless, spec=replace(stateless.spec, mounts=mounts))
+    assert build_run_spec(bound, NODE).is_restart
+    assert not build_run_spec(stateless, NODE).is_restart
+    assert not build_run_spec(replace(bound, slot=0), NODE).is_restart

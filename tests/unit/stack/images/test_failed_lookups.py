@@ -6,7 +6,7 @@ import asyncio
 import json
 import re
 from base64 import b64encode
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,72 +14,25 @@ import pytest
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.images.reference import parse_reference
-from cluster.images.registry import Registry, read_auth_untrusted
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.images.registry import read_auth_untrusted
 from cluster.images.spares import SpareStore
 from cluster.images.store import ImageStore
 from cluster.model.errors import UnavailableError
-from cluster.model.local_image import ImageTag
-from cluster.model.service import Platform, Service, UpdateState, UpdateStatus
-from cluster.state.changes import PutService, SetImageTag
+from cluster.model.service import UpdateState, UpdateStatus
+from cluster.state.changes import PutService
 from cluster.state.snapshot import Snapshot
 from deploy.demo.registry import server
-from deploy.demo.registry.images import image_of
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.cli.conftest import Shell
-
-REGISTRY = "registry.example.com"
-IMAGE = f"{REGISTRY}/web:latest"
-DIGEST = f"sha256:{'a' * 64}"
-FAILURES = [
-    "toomanyrequests: You have reached your pull rate limit",
-    "unauthorized: authentication required",
-    "dial tcp 192.0.2.1:443: connect: connection refused",
-    "manifest unknown",
-]
-
-
-@dataclass
-class Shop:
-    """The stack `shop`, and the registry of its image in the place of skopeo."""
-
-    shell: Shell
-    version: str = "1"
-    """The content of every tag."""
-    failure: str = ""
-    """The registry's answer to every request, if it fails."""
-    is_private: bool = False
-    services: dict[str, object] = field(default_factory=lambda: {"web": {"image": IMAGE}})
-
-    async def skopeo(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        del on_line
-        if self.failure:
-            return SkopeoResult(1, b"", self.failure)
-        if self.is_private and REGISTRY.encode() not in call.authfile:
-            return SkopeoResult(1, b"", "unauthorized: authentication required")
-        image = image_of("nginx", self.version)
-        assert image is not None
-        return SkopeoResult(0, image.index.content, "")
-
-    async def deploy(self, options: str = "", code: int = 0) -> str:
-        Path("compose.yaml").write_text(json.dumps({"services": self.services}))  # noqa: ASYNC240
-        return await self.shell.run("stack", "deploy", "-d", *options.split(), "shop", code=code)
-
-    async def refusal(self, options: str = "") -> str:
-        """Return the error of a deployment, which a dry run predicts and which changes nothing."""
-        before = self.shell.backend.snapshot()
-        predicted = await self.deploy(f"{options} --dry-run", code=1)
-        assert await self.deploy(options, code=1) == predicted
-        self.shell.assert_unchanged(before)
-        assert "unchanged" not in predicted
-        return predicted
-
-    def service(self, name: str = "web") -> Service:
-        services = self.shell.backend.snapshot().services.values()
-        return next(it for it in services if it.spec.name == f"shop_{name}")
-
-    def image(self, name: str = "web") -> str:
-        return self.service(name).spec.task.image
+from tests.unit.stack.images.shop import (
+    DIGEST,
+    FAILURES,
+    IMAGE,
+    REGISTRY,
+    Shop,
+    named_option,
+    upload,
+)
 
 
 def log_in(password: str, registry: str = REGISTRY) -> None:
@@ -87,18 +40,9 @@ def log_in(password: str, registry: str = REGISTRY) -> None:
     Path("config.json").write_text(json.dumps({"auths": {registry: login}}))
 
 
-def named_option(error: str) -> str:
-    (option,) = re.findall(r"`(--resolve-image \w+)`", error)
-    return str(option)
-
-
 @pytest.fixture
 def shop(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
-    made = Shop(shell)
-    monkeypatch.setattr(shell.backend.images, "registry", Registry(made.skopeo))
-    return made
+    return Shop.create(shell, tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("failure", FAILURES)
@@ -195,13 +139,6 @@ async def test_digests_uploads_and_host_programs_need_no_registry(shop: Shop) ->
     await shop.deploy()
     assert (await shop.deploy()).count("unchanged service") == 3
     assert shop.image("uploaded") == f"own:1@{DIGEST}"
-
-
-async def upload(shell: Shell) -> None:
-    """Record the tag `own:1` as a manager does after an upload."""
-    node = next(iter(shell.backend.snapshot().nodes))
-    tag = ImageTag(DIGEST, node, Platform("linux", "amd64"))
-    await shell.backend.commit([SetImageTag("docker.io/library/own:1", tag)])
 
 
 async def test_manager_without_a_leader_does_not_resolve_an_upload_from_its_old_state(

@@ -10,13 +10,14 @@ from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.stack import Stack
+from cluster.compose.tree import Location, YamlNode
+from cluster.stack.images.requests import RequestReader, ResolveMode
 from cluster.stack.images.resolver import look_up
 from cluster.stack.images.selection import (
     BuiltImages,
     ImageFacts,
-    ResolveMode,
     choose_image,
-    read_request,
 )
 
 DIGEST = f"sha256:{'a' * 64}"
@@ -58,7 +59,8 @@ def pin(
     """Return a spec, or that of an image, with the image that a deployment chooses."""
     desired = JsonObject(spec(image) if isinstance(image, str) else image)
     services = {"app": JsonObject({"Spec": stored})} if stored else {}
-    request = read_request(desired, services, built or BuiltImages(), mode)
+    stack = Stack("s", definitions={"service": {"app": YamlNode({}, Location("", 0, ""))}})
+    request = RequestReader(stack, services, [], built or BuiltImages(), mode).read(desired)
     queries = [request.query] if request.query else []
     facts = ImageFacts({it: look_up(Registry("unix:///none"), it, {}) for it in queries}, {})
     frozen = frozenset(["app"] if is_frozen else [])

@@ -231,10 +231,10 @@ async def test_awaited_migration_follows_its_tag(
 async def test_server_that_has_exited_with_status_0_follows_its_tag_to_the_fix(
     client: Client, move_tag: Callable[[str], str]
 ) -> None:
-    await deploy(client)
+    await deploy(client, pull_policy="always")
     good = running_digests(client)
     move_tag("library/busybox")
-    await deploy(client)
+    await deploy(client, pull_policy="always")
     await end(client.shell, "s_db")
     assert "`restart: always`" in await client.shell.run("stack", "deploy", "s", code=1)
     await client.shell.run("stack", "rollback", "--detach", "--yes", "s", "1")
@@ -242,7 +242,7 @@ async def test_server_that_has_exited_with_status_0_follows_its_tag_to_the_fix(
 
     await end(client.shell, "s_db")
     fixed = move_tag("library/nginx")
-    await deploy(client)
+    await deploy(client, pull_policy="always")
     assert running_digests(client) == [fixed]
 
 

@@ -1,0 +1,47 @@
+"""A binding records the image of its replica's latest task."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL, check_features
+from cluster.state.volumes import all_bindings
+from tests.unit.control.placements import DB, run
+from tests.unit.control.world import World
+
+FIRST = f"db:1@sha256:{'a' * 64}"
+SECOND = f"db:1@sha256:{'b' * 64}"
+
+
+@pytest.fixture
+def world() -> World:
+    made = World()
+    made.handle("cluster\nnode a")
+    return made
+
+
+def images(world: World, *commands: str) -> list[str]:
+    run(world, "run", *commands)
+    return [it.image for it in all_bindings(world.snapshot)]
+
+
+def test_binding_has_the_latest_digest_after_its_service_is_removed(world: World) -> None:
+    assert images(world, f"{DB} image={FIRST}") == [FIRST]
+    assert images(world, f"{DB} image=db:1") == [""]
+    assert images(world, f"{DB} image={SECOND}", "delete service db") == [SECOND]
+
+
+def test_image_is_recorded_after_the_upgrade_without_a_new_task(world: World) -> None:
+    world.snapshot = replace(world.snapshot, level=PREVIOUS_LEVEL)
+    assert images(world, f"{DB} image={FIRST}") == [""]
+    check_features(world.snapshot.volumes, PREVIOUS_LEVEL)
+    tasks = world.tasks()
+    world.snapshot = replace(world.snapshot, level=LEVEL)
+    assert images(world) == [FIRST]
+    assert world.tasks() == tasks
+
+
+def test_global_service_records_no_image(world: World) -> None:
+    assert images(world, f"{DB} image={FIRST} mode=global") == [""]
