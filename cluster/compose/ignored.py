@@ -178,12 +178,16 @@ def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
             yield prefix + key, "is ignored: the stack does not create or change external objects"
 
 
-def _values(service: YamlNode) -> Iterator[_Note]:
-    """Yield the values of a service's translated keys that have no effect, or only a part of it."""
+def _pull_policy(service: YamlNode) -> Iterator[_Note]:
     if service.at("pull_policy").text() == "never":
         yield "pull_policy", "acts like `missing`: a node pulls an image when it does not have it"
     elif service.has("pull_policy") and pull_policy(service) is None:
         yield "pull_policy", "is ignored: only `always` and `missing` decide when an image changes"
+
+
+def _values(service: YamlNode) -> Iterator[_Note]:
+    """Yield the values of a service's translated keys that have no effect, or only a part of it."""
+    yield from _pull_policy(service)
     for item in service.at("security_opt").items():
         if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
             yield f"security_opt: {item.text()}", _UNSUPPORTED
