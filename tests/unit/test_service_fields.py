@@ -206,8 +206,9 @@ async def test_cli_sets_fields(cluster: Cluster, row: Row) -> None:
 @rows_where("compose", str)
 async def test_compose_sets_fields(cluster: Cluster, row: Row) -> None:
     service: Json = {"image": "host", "command": "sleep", "networks": ["bridge"]}
-    service["deploy"] = {"mode": "replicated"}  # selects the defaults that the other clients have
     service |= from_yaml(f"{{{row.compose}}}")
+    # A mode selects the defaults that the other clients have.
+    service["deploy"] = {"mode": "replicated", **JsonObject(service).fields("deploy")}
     project = {
         section: {name: {"external": True} for name in names.split()}
         for section, names in COMPOSE_OBJECTS.items()
