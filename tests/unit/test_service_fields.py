@@ -19,6 +19,7 @@ import pytest
 from msgspec import inspect
 
 from cluster.api.server import serve
+from cluster.client.json_object import JsonObject
 from cluster.compose.reader import read_yaml
 from cluster.compose.tree import plain
 from cluster.images.reference import parse_reference
