@@ -73,7 +73,9 @@ class RequestReader:
     def read(self, spec: JsonObject) -> ImageRequest:
         """Return the request of one of the stack's services, or of a `pre_start` job."""
         image = image_of(spec)
-        owner = parent_of(spec) or spec.text("Name")
+        # A job's label may also name a parent that is not in the file.
+        has_parent = parent_of(spec) in self.stack.definitions["service"]
+        owner = parent_of(spec) if has_parent else spec.text("Name")
         leader = self._leader(owner, image)
         # A `pre_start` job prefers the image of its parent, so that both run the same version. An
         # awaited job prefers its own, because a change would run it again.
