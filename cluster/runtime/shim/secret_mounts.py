@@ -62,7 +62,7 @@ def stage(files: TaskFiles, directory: str) -> list[str]:
             except OSError:
                 text = (
                     f"failed to set the owner of {path} to {uid}:{gid}: this node has no such "
-                    "user or group"
+                    "user or group. Give the secret or config another `uid` and `gid`, such as 0"
                 )
                 raise StartError(text) from None
             os.fchmod(file.fileno(), mode)
