@@ -1,4 +1,4 @@
-"""Pure modules import nothing that does I/O or reads a clock, and packages stay small.
+"""Pure modules do no I/O and read no clock, packages stay small, and statements stay readable.
 
 A module is pure if the first line of its docstring has the marker `(pure)` or `(pure, ...)`. In an
 `__init__.py`, the marker covers the whole package. Test files are never imported.
@@ -7,9 +7,10 @@ The other import rules are in `pyproject.toml`.
 
 from __future__ import annotations
 
+import ast
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import grimp
 import pytest
@@ -116,3 +117,71 @@ def test_no_test_file_is_imported() -> None:
         if importer != SCENARIO_SELECTION
     ]
     assert not found, "\n".join(found)
+
+
+def assigns_several_attributes(node: ast.AST) -> bool:
+    """Return whether a node has the form `self.a, b = x, y`, other than as an exchange.
+
+    An exchange, such as `old, self.a = self.a, new`, does one thing.
+    """
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets), *_], value=ast.Tuple(elts=values)):
+            written = [ast.unparse(target) for target in targets]
+            read = [ast.unparse(value) for value in values]
+            is_exchange = len(written) == 2 and (read[0] == written[1] or read[-1] == written[0])
+            return not is_exchange and any(isinstance(it, ast.Attribute) for it in targets)
+        case _:
+            return False
+
+
+def binds_it_across_lines(node: ast.AST) -> bool:
+    """Return whether a node is a comprehension of several lines with the variable `it`."""
+    if not isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+        return False
+    parts = (part for loop in node.generators for part in ast.walk(loop.target))
+    binds_it = any(isinstance(part, ast.Name) and part.id == "it" for part in parts)
+    return binds_it and node.end_lineno != node.lineno
+
+
+def matching_lines(source: str, matches: Callable[[ast.AST], bool]) -> list[int]:
+    nodes = (it for it in ast.walk(ast.parse(source)) if isinstance(it, ast.stmt | ast.expr))
+    return [node.lineno for node in nodes if matches(node)]
+
+
+def places_in_product(matches: Callable[[ast.AST], bool]) -> list[str]:
+    return [
+        f"{path}:{line}"
+        for path in SOURCES
+        for line in matching_lines((CHECKOUT / path).read_text(), matches)
+    ]
+
+
+def test_each_attribute_is_assigned_in_its_own_statement() -> None:
+    found = places_in_product(assigns_several_attributes)
+    assert not found, "\n".join(found)
+
+
+def test_comprehension_of_several_lines_names_its_variable() -> None:
+    """If this fails, replace `it` with a name that says what the items are."""
+    found = places_in_product(binds_it_across_lines)
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("source", "matches", "is_reported"),
+    [
+        ("self.a, self.b = a, b", assigns_several_attributes, True),
+        ("a, self.b = f(), g()", assigns_several_attributes, True),
+        ("old, self.a = self.a, []", assigns_several_attributes, False),
+        ("self.a, self.b = pair()", assigns_several_attributes, False),
+        ("a, b = x, y", assigns_several_attributes, False),
+        ("[it\n for it in tasks]", binds_it_across_lines, True),
+        ("{key: it\n for key, it in pairs}", binds_it_across_lines, True),
+        ("[it for it in tasks]", binds_it_across_lines, False),
+        ("[task\n for task in tasks]", binds_it_across_lines, False),
+    ],
+)
+def test_style_rules_report_only_their_forms(
+    source: str, matches: Callable[[ast.AST], bool], *, is_reported: bool
+) -> None:
+    assert bool(matching_lines(source, matches)) is is_reported
