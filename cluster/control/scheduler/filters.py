@@ -139,12 +139,15 @@ class Filters:
         A node qualifies if it stores the task's volumes. If it is only low on disk space, it also
         does if it has run the same replica before.
         """
-        hung = self._without_images | self._without_tasks
+        hung = self._without_tasks
+        if self._without_images and is_container_image(task.spec.image):
+            hung |= self._without_images
         if not (self._full or hung):
             return frozenset()
         with_data = volume_nodes(self._snapshot, task)
         own = slot_nodes(self._snapshot, task) | with_data
-        return self._full.intersection(own) | hung.intersection(with_data)
+        only_full = self._full - hung
+        return only_full.intersection(own) | hung.intersection(with_data)
 
     def _has_image_store(self, task: Task, candidate: Candidate) -> bool:
         if candidate.node.id not in self._without_images or not is_container_image(task.spec.image):

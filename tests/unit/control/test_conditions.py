@@ -119,3 +119,10 @@ def test_container_waits_for_the_only_image_store() -> None:
 def test_container_stays_with_its_volume_while_the_image_store_hangs() -> None:
     crash = ("node b", HUNG, "report web.1#1 failed")
     assert nodes(world_after("service web image=nginx delay=0 volumes=data", "run", *crash)) == "a"
+
+
+@pytest.mark.parametrize("user", ["images", "tasks"])
+def test_disk_pressure_does_not_return_a_replica_to_a_hung_node(user: str) -> None:
+    crash = (f"{FULL} hung={user}:/srv", "report web.1#1 failed")
+    world = world_after("service web image=nginx delay=0", "run", *crash)
+    assert "no suitable node" in world.handle("tasks")
