@@ -54,7 +54,9 @@ class MonitoredDisk:
             await asyncio.sleep(CHECK_INTERVAL_S)
 
     async def monitor(self, board: FaultBoard, user: str) -> None:
-        """Report a hang until canceled. This is idle until a check has found a separate disk.
+        """Report a hang until canceled.
+
+        Unless the directory is a link, this is idle until a check has found a separate disk.
 
         Args:
             user: Stands in for the service ID in the `storage_fault`.
@@ -67,5 +69,10 @@ class MonitoredDisk:
                 board.set(source, [storage_fault(FaultKind.STORAGE_HUNG, error.mount_point, user)])
             else:
                 board.set(source, [])
-            await self._is_separate.wait()
+            if not self._may_be_separate():
+                await self._is_separate.wait()
             await asyncio.sleep(CHECK_INTERVAL_S)
+
+    def _may_be_separate(self) -> bool:
+        # A link's disk may be mounted later. Until then, a check finds only its bare mount point.
+        return self._is_separate.is_set() or self._directory.is_symlink()

@@ -139,6 +139,7 @@ class ContainerDriver:
                 await self._storage.call_for(
                     image.layers[:1], prepare.check_groups, image.layers, groups
                 )
+            await self._storage.check(directory)  # its disk may have hung during the pull
             await asyncio.to_thread(write_private, directory / IMAGE, encode_json(image))
             await self._images.hold(run_spec.task_id, image, directory / IMAGE)
         except DiskFullError as error:

@@ -200,10 +200,10 @@ class SupervisedRuntime:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
         self._storage = StorageGuard(directory) if storage is None else storage
-        is_in_data_root = self._storage.is_of_data_root(
-            mount_of(str(self._directory), read_mounts())
-        )
-        self._disk = MonitoredDisk(self._directory, None if is_in_data_root else self._storage)
+        mount = mount_of(str(self._directory), read_mounts())
+        # A link's disk may be mounted later, so its current mount proves nothing.
+        may_be_separate = directory.is_symlink() or not self._storage.is_of_data_root(mount)
+        self._disk = MonitoredDisk(self._directory, self._storage if may_be_separate else None)
         self._processes = HostTaskDriver(
             self._storage,
             hidden=sorted({str(path) for path in (self._directory, *hidden)}),
@@ -695,17 +695,20 @@ class SupervisedRuntime:
                 await self.announce_client(run_spec.task_id)
             async with self._watching_image(directory):
                 await self._launcher.launch(launch)
-            await self._disk.wait()
-            (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
+            if (directory / console.AWAITED).exists():
+                await self._disk.wait()
+                (directory / console.AWAITED).unlink(missing_ok=True)  # not for the next start
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the task: {error}") from error
 
     async def _evict_with_layer(self, task_id: str, reason: str) -> None:
         await self.evict(task_id, reason)
         if not restart.is_durable(directory := self._task_directory(task_id)):
+            await self._disk.check()
             await asyncio.to_thread(eviction.remove_layer, directory)
 
     async def _reclaim_layers(self) -> None:
+        await self._disk.check()
         tasks = await self.adopt()
         self._reclaimed.intersection_update(tasks)
         for task_id in tasks:
@@ -736,10 +739,11 @@ class SupervisedRuntime:
     async def _abandon(self, directory: Path) -> None:
         """Clean up after a failed start, except for the task's cgroups."""
         self._kill(directory)
-        await self._disk.wait()
-        (directory / shim.ALIVE).unlink(missing_ok=True)
         if self._mounts is not None:
             self._mounts.end(directory.name)
+        # A daemon that stops must not wait for the disk. The task then counts as killed.
+        if await self._disk.responds():
+            (directory / shim.ALIVE).unlink(missing_ok=True)
 
     def _kill(self, directory: Path) -> None:
         """Kill a task's shim, which makes the kernel kill all processes of the task."""
