@@ -9,21 +9,18 @@ Source: decision 0062.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.compose.dependencies import (
-    Dependencies,
-    Dependency,
-    awaited_jobs,
-)
+from cluster.compose.dependencies import Dependencies, Dependency, awaited_jobs
 from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
 from cluster.stack.progress import ServiceFailedError, StackMonitor
 from cluster.stack.service_writes import NotYetError
+from cluster.stack.specs import image_of
 from cluster.terminal.output import echo
 from cluster.terminal.progress import POLL_PERIOD_S
 
@@ -57,28 +54,41 @@ def gates(stack: Stack, steps: Sequence[Step]) -> Dependencies:
     """
     jobs = awaited_jobs(stack.dependencies)
     specs = {str(it["Name"]): JsonObject(it) for it in stack.services}
-    early = set(jobs)
-    for name in reversed(specs):  # dependents come first
-        early.update(stack.dependencies.get(name, ()) if name in early else ())
-    needed = {claim for name in early for claim in _claims(specs[name])}
-    images = {*(_image(specs[name]) for name in jobs), *(it.image for it in stack.builds)}
-    is_pruned = any(step.removed for step in steps)
+    prerequisites = _with_dependencies(jobs, stack)
+    needed_claims = {claim for name in prerequisites for claim in _claims(specs[name])}
+    # A service with one of these images probably runs the code that the jobs prepare for.
+    application_images = {image_of(specs[name]) for name in jobs}
+    application_images.update(build.image for build in stack.builds)
+    has_removals = any(step.removed for step in steps)
     found: dict[str, Mapping[str, Dependency]] = {}
-    for step in (it for it in steps if it.change.kind == "service"):
+    for step in steps:
+        if step.change.kind != "service":
+            continue
         name = step.change.name
-        is_new = step.change.action is StackAction.CREATE
-        is_unrelated = is_new and not is_pruned and _image(specs[name]) not in images
-        is_early = name in early or is_unrelated or needed & _claims(JsonObject(step.removed))
+        frees_needed_claim = not needed_claims.isdisjoint(_claims(JsonObject(step.removed)))
+        may_be_undeclared_dependency = (
+            step.change.action is StackAction.CREATE
+            and not has_removals
+            and image_of(specs[name]) not in application_images
+        )
+        is_early = name in prerequisites or frees_needed_claim or may_be_undeclared_dependency
         found[name] = {**stack.dependencies.get(name, {}), **({} if is_early else jobs)}
     return found
 
 
-def _image(spec: JsonObject) -> str:
-    return spec.text("TaskTemplate.ContainerSpec.Image")
+def _with_dependencies(names: Iterable[str], stack: Stack) -> set[str]:
+    """Return services of a stack together with their direct and indirect dependencies."""
+    found = set(names)
+    # Each service is listed after its dependencies, so one pass in reverse finds them all.
+    for spec in reversed(stack.services):
+        name = str(spec["Name"])
+        if name in found:
+            found.update(stack.dependencies.get(name, ()))
+    return found
 
 
 def _claims(spec: JsonObject) -> set[int | str]:
-    """Return a service's published ports and the sources of its writable mounts."""
+    """Return the published ports and writable mount sources, which two services cannot share."""
     mounts = spec.items(MOUNTS)
     ports = (it.number("PublishedPort") for it in spec.items("EndpointSpec.Ports"))
     sources = (it.text("Source") for it in mounts if not it.flag("ReadOnly"))
@@ -92,7 +102,7 @@ class Stages:
         self._gates = gates(stack, steps)
         self._remaining = list(steps)
         self._monitor = monitor
-        self._shown = {""}
+        self._shown: set[str] = set()
 
     def perform(self) -> Iterator[StackChange]:
         """Perform all steps, and yield the change of each one once it is done.
@@ -101,7 +111,8 @@ class Stages:
             ServiceFailedError: If a required dependency fails. No further step is performed.
             CliError: If a request is rejected.
         """
-        while count := len(self._remaining):
+        while self._remaining:
+            has_progressed = False
             for step in self._ready():
                 try:
                     step.perform()
@@ -112,14 +123,17 @@ class Stages:
                     raise CliError(f"{subject}: {error.reason}") from None
                 else:
                     self._remaining.remove(step)
+                    has_progressed = True
                     yield step.change
-            if len(self._remaining) == count:
+            if not has_progressed:
                 time.sleep(POLL_PERIOD_S)
 
     def _ready(self) -> list[Step]:
         """Return the steps whose conditions are met. All are checked, to notice any failure."""
         pending = {it.change.name for it in self._remaining if it.change.kind == "service"}
-        if watched := {name for own in self._gates.values() for name in own} - pending:
+        awaited = {name for conditions in self._gates.values() for name in conditions}
+        # Until its own step is done, a service still shows the state of the previous deployment.
+        if watched := awaited - pending:
             self._monitor.poll(watched)
         blocked = {
             name
@@ -140,6 +154,6 @@ class Stages:
             return True
 
     def _report_once(self, text: str) -> None:
-        if text not in self._shown:
+        if text and text not in self._shown:
             self._shown.add(text)
             echo(text, err=True)
