@@ -17,6 +17,7 @@ from cluster.terminal.service_status import is_job, status_of
 
 _ACTIVE = ("assigned", "accepted", "preparing", "ready", "starting", "running")
 _RUNS = "TaskTemplate.ForceUpdate"
+"""A counter whose increase makes the managers run a job again."""
 
 
 class NotYetError(Exception):
@@ -43,7 +44,8 @@ def must_recreate(service: JsonObject, spec: Json) -> bool:
 def with_run_count(spec: Json, stored: JsonObject, *, is_repeated: bool) -> Json:
     """Return `spec` with the stored spec's `ForceUpdate`, plus one to run a job again."""
     task = JsonObject(spec).fields("TaskTemplate")
-    return {**spec, "TaskTemplate": {**task, "ForceUpdate": stored.number(_RUNS) + is_repeated}}
+    runs = stored.number(_RUNS) + (1 if is_repeated else 0)
+    return {**spec, "TaskTemplate": {**task, "ForceUpdate": runs}}
 
 
 def write_service(
@@ -59,7 +61,7 @@ def write_service(
     Args:
         daemon: Client for a manager.
         spec: The desired spec. The objects that it refers to must exist.
-        headers: Registry credentials.
+        headers: Registry credentials, and the names of the stack's services (`PEERS_HEADER`).
         planned: The service at the time of planning, or None if it did not exist.
         is_awaited: Whether it is a job that others wait for, whose tasks must not be stopped.
 
@@ -68,7 +70,9 @@ def write_service(
         CliError: If another client has given the service a different spec.
     """
     name = str(spec["Name"])
-    if planned is None or not (is_job(planned) or must_recreate(planned, spec)):
+    # The version does not show whether a job has a task, and a recreation takes two requests.
+    must_read_first = planned is not None and (is_job(planned) or must_recreate(planned, spec))
+    if not must_read_first:
         try:  # usually, nothing has changed since the trial
             return _put(daemon, planned, spec, headers)
         except ApiError:
@@ -92,25 +96,30 @@ def _compare_and_write(
         if current is None:
             _check_idle(daemon, planned)
             return _put(daemon, None, spec, headers)
-        path = f"/services/{segment(current.text('ID'))}"
-        query = {"version": str(current.number("Version.Index")), "dryRun": "true"}
         is_recreated = must_recreate(current, spec)
-        if not is_recreated:
-            desired = daemon.post(f"{path}/update", query, spec).at("Spec")
-            is_due = desired.number(_RUNS) > current.number(f"Spec.{_RUNS}")
-            if not is_due and not differences(current.get("Spec"), desired.raw()):
-                return []
+        if not is_recreated and _has_spec(daemon, current, spec):
+            return []  # another client has made the same change
         if planned is None or differences(current.get("Spec"), planned.get("Spec")):
             raise CliError(f"service {name} was changed by another client: deploy again")
         if is_job(current) and (is_awaited or is_recreated):
             _check_idle(daemon, current)
         if not is_recreated:
             return _put(daemon, current, spec, headers)
-        daemon.delete(path)
+        daemon.delete(f"/services/{segment(current.text('ID'))}")
     except ApiError:
         if not _has_changed(daemon, name, current):
             raise
+    # The next attempt creates the deleted service, or compares with the other client's change.
     raise NotYetError
+
+
+def _has_spec(daemon: Client, service: JsonObject, spec: Json) -> bool:
+    """Return whether an update would have no effect. A manager adds the defaults in a dry run."""
+    path = f"/services/{segment(service.text('ID'))}/update"
+    query = {"version": str(service.number("Version.Index")), "dryRun": "true"}
+    desired = daemon.post(path, query, spec).at("Spec")
+    runs_again = desired.number(_RUNS) > service.number(f"Spec.{_RUNS}")
+    return not runs_again and not differences(service.get("Spec"), desired.raw())
 
 
 def _put(
@@ -125,11 +134,15 @@ def _put(
 
 
 def _has_changed(daemon: Client, name: str, old: JsonObject | None) -> bool:
+    """Return whether a service was created, updated or removed since it was read as `old`."""
     latest = daemon.find(f"/services/{segment(name)}")
-    return (latest and latest.get("Version")) != (old and old.get("Version"))
+    if latest is None or old is None:
+        return latest is not old
+    return latest.get("Version") != old.get("Version")
 
 
 def _check_idle(daemon: Client, service: JsonObject | None) -> None:
+    """Raise `NotYetError` while a task of a service may run, even if the service was deleted."""
     if service is not None and has_active_task(daemon, service):
         raise NotYetError(
             f"Waiting for the previous task of {service.text('Spec.Name')} to end. If its node is "
