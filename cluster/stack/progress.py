@@ -58,7 +58,7 @@ def wait_until_up(
     Args:
         daemon: Client for a manager.
         stack: Stack name.
-        past: `History.past` from before the deployment.
+        past: Earlier task exits and service updates, which are ignored (`History.past`).
         quiet: Print no progress.
         names: The services to wait for. Defaults to all except derived jobs.
         is_unchanged: The command has changed nothing, so the time before it counts too.
@@ -126,13 +126,20 @@ class StackMonitor:
             watch.observe(service, _own(service, tasks), nodes, now, _own(service, outdated))
             if parent_of(service.at("Spec")) and any(is_stopping(it, nodes) for it in tasks):
                 watch.excuse_pending()  # its parent may be about to release a volume
-        awaited = {name for name, it in self._watches.items() if _may_be_awaited(it)}
-        for name, watch in self._watches.items():
-            if awaited:
-                watch.excuse_crashes(now)
-            if awaited - {name}:
-                watch.excuse_impaired(now)
+        self._excuse_dependents(now)
         self._show(is_final=False)
+
+    def _excuse_dependents(self, now: float) -> None:
+        """Blame no service while another one, such as its database, is still starting.
+
+        Any service may be a dependency, because `depends_on` is often incomplete.
+        """
+        starting = {name for name, it in self._watches.items() if _may_be_awaited(it)}
+        for name, watch in self._watches.items():
+            if starting:
+                watch.excuse_crashes(now)
+            if starting - {name}:
+                watch.excuse_impaired(now)
 
     def has_reached(self, name: str, condition: Condition) -> bool:
         """Return whether a service met a condition at the last `poll`.
@@ -151,8 +158,9 @@ class StackMonitor:
         has_started = any(task.text("Status.State") in _STARTED_STATES for task in watch.tasks)
         is_met = watch.status.is_converged or (condition is Condition.STARTED and has_started)
         failure = self._failure(watch)
+        # After a pause or a rollback, the tasks that meet the condition may be the old ones.
         if failure and (failure.verdict is Verdict.UPDATE_STOPPED or not is_met):
-            self._check([watch])
+            self._raise_failures([watch])
         return is_met
 
     def wait(
@@ -161,7 +169,7 @@ class StackMonitor:
         """Poll until the services have converged and are stable. See `wait_until_up`."""
         while True:
             self.poll(names)
-            self._check(self._watches.values())
+            self._raise_failures(self._watches.values())
             unproven = (it for it in self._watches.values() if not it.was_stable(ages, MONITOR_S))
             periods = [watch.stable_s(time.monotonic()) for watch in unproven]
             if all(period is not None and period >= MONITOR_S for period in periods):
@@ -172,7 +180,8 @@ class StackMonitor:
     def _failure(self, watch: ServiceWatch) -> Failure | None:
         return watch.failure(time.monotonic(), may_have_dependencies=len(self._watches) > 1)
 
-    def _check(self, watches: Collection[ServiceWatch]) -> None:
+    def _raise_failures(self, watches: Collection[ServiceWatch]) -> None:
+        """Raise one `ServiceFailedError` for those of the services that have failed, if any."""
         lines: list[str] = []
         failed: list[JsonObject] = []
         for watch in watches:
@@ -193,7 +202,9 @@ class StackMonitor:
             for name, watch in watches:
                 line = f"{name:24} {_summary(watch)}"
                 shown = self._shown.setdefault(name, [])
-                if line not in (shown[-1:] if is_final else shown):
+                # The output must end with the final state, even if that has appeared before.
+                not_repeated = shown[-1:] if is_final else shown
+                if line not in not_repeated:
                     shown.append(line)
                     echo(line)
 
