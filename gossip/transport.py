@@ -7,7 +7,7 @@ identifies the remote node. Each frame has a 4-byte big-endian length prefix.
 Invariants:
     Socket errors and invalid input are counted and are never fatal. A bug terminates `run`.
     Timers run after the datagrams that were waiting, unless a flood keeps the socket full.
-    At most one host check is open for each member.
+    At most one host check (a TCP connection that a suspect's kernel accepts) is open per member.
     At most `STREAMS_MAX` streams are open in each direction, each for at most `_STREAM_S`.
     At most `HANDSHAKES_MAX` TLS handshakes from members' addresses are in progress, and as many
         from other addresses. A client that opens more evicts only its own (see `connections`).
@@ -45,7 +45,9 @@ _HOST_CHECK_S = 1.0
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 """Value of `SO_LINGER`. The listener defers `accept`, so a reset connection never wakes it."""
 _SEND_TRIES = 3
+"""A send can fail with the ICMP error of an earlier datagram, and is then repeated."""
 _BUFFER_BYTES = 1 << 20
+"""Size of the UDP socket's receive buffer."""
 STREAMS_MAX = 16
 _STREAMS_PER_NODE_MAX = 4
 HANDSHAKES_MAX = 64
@@ -55,9 +57,13 @@ The limit applies once to the addresses of cluster members, and once to all othe
 """
 _HANDSHAKE_S = 5.0
 _STREAM_S = 10.0
+"""Limit on the lifetime of a stream, including its handshake."""
+_LENGTH_BYTES = 4
+"""Size of a frame's length prefix."""
 _FRAME_BYTES_MAX = 4 << 20
 _STREAM_BYTES_MAX = 20 << 20
 _PORT_TRIES = 32
+"""Number of free UDP ports that are tried for port 0, until one is also free for TCP."""
 _ACCEPT_PAUSE_S = 0.1
 _IP_FREEBIND = 15
 """Socket option that allows binding an address that is not usable yet (see ip(7))."""
@@ -142,7 +148,9 @@ class Transport:
         self._member_handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         self._other_handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
         """TLS handshakes in progress from addresses of non-members, by source address."""
-        self._streams_out = self._deferrals = 0
+        self._streams_out = 0
+        self._deferrals = 0
+        """Number of consecutive times that the timer was postponed for queued datagrams."""
         self._host_checks: dict[str, tuple[socket.socket, float]] = {}
         """The connecting socket and the start time of each host check, by node ID."""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -153,7 +161,7 @@ class Transport:
         """Send and receive gossip traffic until canceled."""
         loop = self._loop = asyncio.get_running_loop()
         self._failure = loop.create_future()
-        loop.add_reader(self._sockets.udp, self._call, self._read)
+        loop.add_reader(self._sockets.udp, self._call, self._on_readable)
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
@@ -188,7 +196,7 @@ class Transport:
                 self._timer.cancel()  # cheaper than a needless wakeup
             self._timer_at = due
             delay_s = max(0.0, due - self._clock())
-            self._timer = self._loop.call_later(delay_s, self._call, self._fire)
+            self._timer = self._loop.call_later(delay_s, self._call, self._on_timer)
 
     def _send(self, data: bytes, address: Address) -> None:
         for _ in range(_SEND_TRIES):
@@ -210,19 +218,24 @@ class Transport:
             if self._failure is not None and not self._failure.done():
                 self._failure.set_exception(exc)
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
+        """Read the queued datagrams, and then run the protocol's timers.
+
+        In the other order, a probe would time out although its reply has arrived. If datagrams are
+        left, the timers stay due, and `flush` schedules another call for the next loop turn.
+        """
         self._timer = None
-        is_empty = any(self._receive_batch() for _ in range(_BATCHES_PER_TIMER))
-        is_read = is_empty or self._deferrals >= _DEFERRALS_MAX
-        self._deferrals = 0 if is_read else self._deferrals + 1
+        is_deferred = not self._drain_socket() and self._deferrals < _DEFERRALS_MAX
+        self._deferrals = self._deferrals + 1 if is_deferred else 0
         now = self._clock()
         self._protocol.set_wall_offset(self._wall() - now)
         self._end_host_checks(now)
-        if is_read and self._protocol.next_timer() <= now:
+        if not is_deferred and self._protocol.next_timer() <= now:
             self._protocol.handle_timer(now=now)
         self.flush()
 
     def _start_host_check(self, node_id: str, address: Address) -> None:
+        """Connect to a suspect's port. Its kernel accepts even while its daemon is stalled."""
         if node_id in self._host_checks:
             self._host_checks.pop(node_id)[0].close()
         with contextlib.suppress(OSError):  # the suspect is then pinged instead
@@ -246,9 +259,13 @@ class Transport:
                 self._protocol.host_accepted(node_id)
             self._host_checks.pop(node_id)[0].close()
 
-    def _read(self) -> None:
+    def _on_readable(self) -> None:
         self._receive_batch()
         self.flush()
+
+    def _drain_socket(self) -> bool:
+        """Receive up to `_BATCHES_PER_TIMER` batches, and return whether no datagram is left."""
+        return any(self._receive_batch() for _ in range(_BATCHES_PER_TIMER))
 
     def _receive_batch(self) -> bool:
         """Pass queued datagrams to the protocol, and return whether none are left."""
@@ -342,10 +359,10 @@ class Transport:
     async def _read_frames(self, reader: asyncio.StreamReader, peer: str) -> None:
         total = 0
         while True:
-            head = await reader.read(4)
+            head = await reader.read(_LENGTH_BYTES)
             if not head:
                 return
-            head += await reader.readexactly(4 - len(head))
+            head += await reader.readexactly(_LENGTH_BYTES - len(head))
             size = int.from_bytes(head, "big")
             total += size
             if size > _FRAME_BYTES_MAX or total > _STREAM_BYTES_MAX:
@@ -379,7 +396,7 @@ class Transport:
                 _, writer = await asyncio.open_connection(host, port, ssl=context)
                 self._check_peer(writer.transport, push.node_id)
                 for frame in push.frames:
-                    writer.write(len(frame).to_bytes(4, "big") + frame)
+                    writer.write(len(frame).to_bytes(_LENGTH_BYTES, "big") + frame)
                     await writer.drain()
                 writer.close()
                 await writer.wait_closed()
