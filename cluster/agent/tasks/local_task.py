@@ -51,12 +51,15 @@ class LocalTask:
     is_adopting: bool = False
     """Whether the agent is still checking for a process that a previous daemon started."""
     is_deleted: bool = False
+    """Whether the task is no longer in this node's assignment."""
     is_prepared: bool = False
     is_launching: bool = False
     """Whether the runtime is currently starting the task's process."""
     is_started: bool = False
     is_draining: bool = False
+    """Whether the task was taken out of load balancing, which precedes its stop signal."""
     is_drained: bool = False
+    """Whether the wait for its clients is over, so that it may get the stop signal."""
     discards_sandbox: bool = False
     """Whether the task's failed sandbox is being removed, so that it can restart in a new one."""
     health: HealthReport = HealthReport()
@@ -89,16 +92,22 @@ class LocalTask:
 
     @property
     def has_completed(self) -> bool:
-        """Whether a replica that may complete exited with 0 before anything began to stop it."""
+        """Whether a replica that may complete exited with 0 before anything began to stop it.
+
+        A server that exits with 0 on its stop signal has not finished any work.
+        """
         if is_standalone(self.task) or self.task.spec.restart.condition is RestartCondition.ANY:
             return False
         is_stopped = self.is_draining or self.interruption == NODE_SHUT_DOWN
-        return self.exit is not None and self.exit.signal == 0 and not is_stopped
+        # `Exit.signal` is 0 only for exit code 0 without a preceding signal.
+        has_succeeded_unprompted = self.exit is not None and self.exit.signal == 0
+        return has_succeeded_unprompted and not is_stopped
 
     @property
     def is_stopping(self) -> bool:
         """Whether the task should be stopped, but its process may still be running."""
-        should_stop = self.is_deleted or is_ended(max(self.task.desired_state, self.status.state))
+        has_end_state = is_ended(self.task.desired_state) or is_ended(self.status.state)
+        should_stop = self.is_deleted or has_end_state
         return should_stop and self.may_have_process
 
     @property
@@ -125,10 +134,10 @@ class LocalTask:
             # Only managers may set this state. After a restore from a backup, they have lost it.
             status = replace(status, state=TaskState.SHUTDOWN)
         is_ahead = _progress(self.task.status) < _progress(status)
-        is_ahead |= is_not_listening(self.task.status) != is_not_listening(status)
-        is_ahead |= is_stopping(self.task.status) != is_stopping(status)
-        is_ahead |= is_unhealthy(self.task.status) != is_unhealthy(status)
-        return status if is_ahead and not self.is_outdated else None
+        # These conditions come and go within one state, so any difference counts.
+        conditions = (is_not_listening, is_stopping, is_unhealthy)
+        has_other_condition = any(it(self.task.status) != it(status) for it in conditions)
+        return status if (is_ahead or has_other_condition) and not self.is_outdated else None
 
     @property
     def is_on_host(self) -> bool:
@@ -144,7 +153,7 @@ class LocalTask:
 
     @property
     def phase(self) -> Phase | None:  # noqa: PLR0911  (one return per phase)
-        """The task's endpoint phase (starting, serving or draining), or None if unreachable."""
+        """The phase that the task's endpoint record announces, or None if it is unreachable."""
         match self.status.state:
             case _ if self.is_outdated:
                 return None
@@ -167,18 +176,23 @@ def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractS
 
     A task that has never opened a declared port needs only one of them. With `NET_ADMIN`, it needs
     none, because it may forward them with rules of its own.
+
+    Args:
+        local: The task. Its history has the ports on which it has listened since its start.
+        declared: The ports that its service declares. Without any, the result may be `ANY_PORT`.
+        found: The ports on which it listens now.
     """
     opened = set(local.history.opened)
     if not declared:
         return ANY_PORT if opened and not found else ""
+    expected = opened & declared
     if not opened and NET_ADMIN not in granted_capabilities(local.task.spec.options):
-        opened = set(declared)
-    return ", ".join(
-        f"{number}/{protocol}" for protocol, number in sorted((opened & declared) - found)
-    )
+        expected = set(declared)  # once it opens one, only those in its history are expected
+    return ", ".join(f"{number}/{protocol}" for protocol, number in sorted(expected - found))
 
 
 def _progress(status: TaskStatus) -> tuple[TaskState, int, bool]:
+    """Return a sort key by which a later status of a task is greater."""
     return status.state, status.restarts, not status.is_opening
 
 
