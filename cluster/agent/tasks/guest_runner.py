@@ -1,7 +1,8 @@
 """Reports the status of one guest, as `guest_machine` decides it.
 
-The data plane connects the guest. This runner takes the place of a `TaskRunner`, because there is
-no process to start, drain or stop.
+A guest is a member of a network that hivewire does not run, such as a VM or another runtime's
+container. The data plane connects it. This runner takes the place of a `TaskRunner`, because there
+is no process to start, drain or stop.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class GuestRunner:
         self._context = context
         self._wake = asyncio.Event()
         self._missing_since = math.inf
+        """Loop time since which the guest's device is missing, or infinity while it is not."""
 
     def wake(self) -> None:
         """Make the runner reevaluate the guest's status."""
@@ -65,8 +67,10 @@ class GuestRunner:
             await wait_for_event(self._wake, POLL_S - PAUSE_S)
 
     def _view(self, guest: GuestStatus | None) -> GuestView:
-        local, network = self.local, self._context.network
-        task, now = local.task, asyncio.get_running_loop().time()
+        local = self.local
+        task = local.task
+        network = self._context.network
+        now = asyncio.get_running_loop().time()
         is_missing = guest is not None and guest.link is GuestLink.MISSING
         self._missing_since = min(self._missing_since, now) if is_missing else math.inf
         return GuestView(
@@ -94,6 +98,8 @@ class GuestRunner:
         local.status = replace(status, timestamp=self._context.now())
         logger.info(
             "guest state changed: name=%s state=%r error=%s",
-            *(local.task.service_name, report.message, report.error),
+            local.task.service_name,
+            report.message,
+            report.error,
         )
         self._context.changed(local.task.id)
