@@ -32,6 +32,7 @@ sh "$d/{wheel.RECIPE}/deploy/package/build-from-wheel" "$d/{wheel.FILE_NAME}" >&
     echo "failed to build the package: give the host access to PyPI, or use --package" >&2
     exit 1
 }}"""
+"""Builds a deb in `$d` from the wheel on standard input."""
 _GRANT = f"""
 config=/etc/hivewire/config.toml
 if [ "$(stat -c %g {SYSTEM_API_SOCKET})" = 0 ]; then
@@ -45,6 +46,7 @@ group=$(stat -c %G {SYSTEM_API_SOCKET})
 gpasswd -a "$SUDO_USER" "$group" >/dev/null
 echo "$SUDO_USER is in the group $group, which is equivalent to root"
 """
+"""Adds the SSH user to the group of the daemon's socket, which gets one if it has none."""
 
 
 def print_step(remote: RemoteShell, text: str) -> None:
@@ -54,17 +56,17 @@ def print_step(remote: RemoteShell, text: str) -> None:
 
 def has_hivewire(remote: RemoteShell) -> bool:
     """Return whether the `hivewire` command is on the remote host's PATH."""
-    return remote.attempt("command -v hivewire").status == 0
+    return _succeeds(remote, "command -v hivewire")
 
 
 def is_unpackaged(remote: RemoteShell) -> bool:
     """Return whether the remote host has hivewire from another source than a deb package."""
-    return remote.attempt("command -v hivewire && ! dpkg-query -S /usr/bin/hivewire").status == 0
+    return _succeeds(remote, "command -v hivewire && ! dpkg-query -S /usr/bin/hivewire")
 
 
 def has_cluster_state(remote: RemoteShell) -> bool:
     """Return whether the default data root belongs to a cluster member. This needs no daemon."""
-    return remote.attempt("test -e /var/lib/hivewire/node.json").status == 0
+    return _succeeds(remote, "test -e /var/lib/hivewire/node.json")
 
 
 def install(remote: RemoteShell, source: str, cache: Path | None, *, is_trusted: bool) -> None:
@@ -83,12 +85,12 @@ def install(remote: RemoteShell, source: str, cache: Path | None, *, is_trusted:
     if not source and is_unpackaged(remote):
         print_step(remote, "hivewire was not installed from a deb package, and is not upgraded")
         return
-    if remote.attempt("command -v apt-get && test -d /run/systemd/system").status:
+    if not _succeeds(remote, "command -v apt-get && test -d /run/systemd/system"):
         raise remote.failure(
             "the installation requires apt and a running systemd. Install hivewire manually, start "
             "its daemon, and run this command again without --package"
         )
-    if remote.attempt("test -x /usr/bin/python3").status:
+    if not _succeeds(remote, "test -x /usr/bin/python3"):
         remote.run(_apt_install("python3"))
         print_step(remote, "installed python3")
     python, _, arch = remote.run(f"{_PYTHON}; dpkg --print-architecture").partition("\n")
@@ -97,27 +99,30 @@ def install(remote: RemoteShell, source: str, cache: Path | None, *, is_trusted:
         is_changed = _install_own(remote, python, arch, cache, is_trusted=is_trusted)
     else:
         package = packages.choose(source, python, arch)
-        if is_changed := not before or before != package.version:
+        is_changed = not before or before != package.version
+        if is_changed:
             _upload(remote, package)
     after = _installed_version(remote)
     if not after:
         raise remote.failure(f"invalid package {source}: it did not install hivewire")
     if not is_changed:
         print_step(remote, f"hivewire {after} is already installed")
+    elif before:
+        print_step(remote, f"upgraded hivewire {before} to {after}")
     else:
-        print_step(
-            remote, f"upgraded hivewire {before} to {after}" if before else f"installed {after}"
-        )
+        print_step(remote, f"installed {after}")
 
 
 def _install_own(
     remote: RemoteShell, python: str, arch: str, cache: Path | None, *, is_trusted: bool
 ) -> bool:
     """Install this client's code as `install` describes. Return false if the host has it."""
-    files, before = wheel.contents(), _installed_version(remote)
+    files = wheel.contents()
+    before = _installed_version(remote)
     build = wheel.fingerprint(files[wheel.RECORD].decode())
     package = packages.own((cache or Path()) / build, python, arch)
     record = remote.attempt(f"cat /usr/lib/hivewire/lib/*/site-packages/{wheel.RECORD}").output
+    # Different code can have the same version, so the wheels' lists of files are compared too.
     if before == package.version and wheel.fingerprint(record) == build:
         return False
     if packages.is_newer(before):
@@ -125,10 +130,11 @@ def _install_own(
     if cache and Path(package.location).exists():
         _upload(remote, package)
         return True
-    if remote.attempt("/usr/bin/python3 -c 'import ensurepip'").status:
+    if not _succeeds(remote, "/usr/bin/python3 -c 'import ensurepip'"):
         remote.run(_apt_install("python3-venv"))
         print_step(remote, "installed python3-venv")
     print_step(remote, f"building the package for Python {python} on {arch}; this takes a minute")
+    # Other hosts install a cached package as root, so it must not come from an untrusted host.
     download = 'base64 "$d"/*.deb' if cache and is_trusted else ""
     output = remote.run(f"{_SCRATCH}; {_BUILD}; {_install_deb()}; {download}", wheel.pack(files))
     if download:
@@ -183,10 +189,12 @@ def membership(remote: RemoteShell) -> JsonObject:
     """
     script = "hivewire info --format json"
     result = remote.attempt(script)
-    if result.status:
+    output = result.output
+    if result.status != 0:
         remote.run("systemctl start hivewire")
         print_step(remote, "started the daemon")
-    swarm = _parse(remote, remote.run(script) if result.status else result.output).at("Swarm")
+        output = remote.run(script)
+    swarm = _parse(remote, output).at("Swarm")
     if swarm.text("LocalNodeState") == "locked":
         raise remote.failure(
             "the manager is locked: run `hivewire swarm unlock` on it, then try again"
@@ -232,7 +240,12 @@ def _apt_install(what: str) -> str:
     )
 
 
+def _succeeds(remote: RemoteShell, script: str) -> bool:
+    return remote.attempt(script).status == 0
+
+
 def _installed_version(remote: RemoteShell) -> str:
+    """Return the version of the host's hivewire package, or an empty string if it has none."""
     shown = remote.attempt("dpkg-query -W -f '${db:Status-Status} ${Version}' hivewire").output
     status, _, version = shown.partition(" ")
     return version if status == "installed" else ""
