@@ -55,6 +55,8 @@ _TRAILER = re.compile(rb"(?:" + _FIELD + rb"|\r\n)")
 _CHUNK = re.compile(rb"([0-9a-fA-F]{1,15})(?:;%b(?:=(?:%b|%b))?)*\r\n" % (_TOKEN, _TOKEN, _QUOTED))
 """A valid chunk size line. After an unclosed quote, a replica might read on past the line's end."""
 _UPGRADE = re.compile(rb"\nupgrade:[^\r]*\r", re.IGNORECASE)
+"""Like `_REMOVED` and `_READ`, it matches a field from the LF before it to its own CR. It thus
+matches only at the start of a line, and deleting a match leaves a valid CRLF."""
 _REMOVED = re.compile(
     rb"\n(?:(?:forwarded|x[^a-z0-9:](?:forwarded[^:]*|real[^a-z0-9:]ip"
     rb"|(?:original|rewrite)[^a-z0-9:](?:ur[il]|host|for|proto|prefix|method|forwarded[^:]*))|proxy"
@@ -68,6 +70,7 @@ _READ = re.compile(
     rb"\n(host|connection|content-length|transfer-encoding|upgrade):([^\r]*+)\r",
     re.IGNORECASE,
 )
+"""The name and value of each field that affects routing or framing."""
 _HOST = re.compile(rb"([\w-][\w.-]*+|\[[0-9a-fA-F:.]++\])(?::\d{0,5})?")
 _VERSION = b"HTTP/1."
 _INTERIM = rb"HTTP/1\.[01] 1(?!01)[^\n]*+\n(?:[^\r][^\n]*+\n)*\r\n"
@@ -121,7 +124,9 @@ class RequestRewriter:
             f"X-Forwarded-For: {client}\r\nX-Forwarded-Proto: https\r\nX-Forwarded-Port: {port}\r\n"
             f"Forwarded: for={node};proto=https"
         ).encode()
+        """The added fields. `_take_head` continues the last one with each request's host."""
         self._held = b""
+        """Input that is incomplete, or that must wait for a response or a new connection."""
         self._stage = _Stage.HEAD
         self._left = 0
         """Bytes of a body or chunk that are still to come, or that trailers may still use."""
@@ -258,7 +263,7 @@ class RequestRewriter:
 
     def _take_head(self, data: bytes, at: int, passed: list[bytes]) -> int:
         if self._status is not None or self.needs_connection:
-            return 0
+            return 0  # after an upgrade request, only its response shows whether this is HTTP
         if data.startswith(b"\r\n", at):
             self._empty_lines += 1
             if self._empty_lines > EMPTY_LINES_MAX:
@@ -275,13 +280,14 @@ class RequestRewriter:
         if host and host != self._host:
             self._check_host(host)
             self._host = host
-        if found.lastindex:  # servers prefer the host of an absolute target (RFC 9112, 3.2.2)
+        # Only an absolute target matches a group. Servers prefer its host (RFC 9112, 3.2.2).
+        if found.lastindex:
             self._check_host(found["authority"])
         if self.outdated_at is not None or (b"upgrade" in fields and not self._is_first):
             self.needs_connection = True
             return 0
         if b"upgrade" in fields:
-            self._status = b""
+            self._status = b""  # see `awaits_response`
         self._expect_body(fields)
         self._is_first = False
         self._empty_lines = 0
@@ -329,6 +335,7 @@ class RequestRewriter:
                 if found is None:
                     raise MalformedRequestError("invalid chunk size line in HTTP body")
                 size = int(found[1], 16)
+                # Size 0 ends the chunks. The trailers that follow have the same limit as a head.
                 self._left = size or HEAD_BYTES_MAX
                 self._stage = _Stage.CHUNK_DATA if size else _Stage.TRAILER
             case _Stage.TRAILER:
@@ -351,12 +358,16 @@ def _clean(head: bytes) -> tuple[bytes, dict[bytes, bytes]]:
     """Return a head without the fields that may not pass, and the result of `_read_fields`."""
     head = _REMOVED.sub(b"", head)
     fields = _read_fields(head)
-    if b"upgrade" in fields and (
-        b"transfer-encoding" in fields or fields.get(b"content-length", b"").strip(b"0")
-    ):
+    if b"upgrade" in fields and _has_body(fields):
         del fields[b"upgrade"]
         head = _UPGRADE.sub(b"", head)
     return head, fields
+
+
+def _has_body(fields: dict[bytes, bytes]) -> bool:
+    """Return whether a request announces a body. Its `Content-Length` need not be valid."""
+    has_nonzero_length = bool(fields.get(b"content-length", b"").strip(b"0"))
+    return has_nonzero_length or b"transfer-encoding" in fields
 
 
 def _read_fields(head: bytes) -> dict[bytes, bytes]:
