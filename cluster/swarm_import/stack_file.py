@@ -23,6 +23,7 @@ If the file listed none, `stack deploy` would attach the service to the stack's 
 """
 _NEWER_KEYS = re.compile(r"^ +(start_interval|oom_score_adj):", re.MULTILINE)
 """Keys that are not in Compose format 3.9, the latest that Debian 12's Docker CLI supports."""
+_FILE_DEFAULTS = {"uid": "0", "gid": "0", "mode": 0o444}
 
 
 class StackFile:
@@ -70,30 +71,34 @@ class StackFile:
         return write_yaml({"version": "3.13" if _NEWER_KEYS.search(text) else "3.9"}) + text
 
     def _declare(self, section: str, name: str, definition: Json | None) -> str:
-        """Declare a top-level object (external if `definition` is None), and return its key."""
+        """Declare a top-level object (external if `definition` is None), and return its key.
+
+        The entry has a `name` only if Compose would derive another one from the key. A key that
+        already stands for a different entry gets a suffix.
+        """
         key = re.sub(r"[^a-zA-Z0-9._-]+", "-", name.removeprefix(f"{self._name}_")) or "-"
         while True:
-            if definition is None:
-                entry: Json = {"external": True, **non_empty(name=name != key and name)}
-            else:
-                entry = non_empty(name=name != scoped(self._name, key) and name) | definition
+            derived_name = key if definition is None else scoped(self._name, key)
+            naming = non_empty(name=None if name == derived_name else name)
+            entry = {"external": True, **naming} if definition is None else naming | definition
             if self._sections[section].setdefault(key, entry) == entry:
                 return key
             key += "-2"
 
     def _port(self, port: Fields) -> Json:
         published = port.integer("PublishedPort")
-        return non_empty(published=published and published + self._port_offset) | renamed(
-            port, target="TargetPort", protocol="Protocol", mode="PublishMode"
-        )
+        shifted: Json = {"published": published + self._port_offset} if published else {}
+        return shifted | renamed(port, target="TargetPort", protocol="Protocol", mode="PublishMode")
 
     def _attachments(self, spec: Fields, service: str) -> Json:
-        return {
-            self._network(self._source.network(attachment.text("Target"))): non_empty(
-                aliases=[alias for alias in attachment.texts("Aliases") if alias != service]
-            )
-            for attachment in attachments(spec) or [Fields({"Target": NO_NETWORK})]
-        }
+        """Return a service's `networks`, and declare them. `service` is its key in the file."""
+        networks: Json = {}
+        for attachment in attachments(spec) or [Fields({"Target": NO_NETWORK})]:
+            key = self._network(self._source.network(attachment.text("Target")))
+            # A deployment adds the service's key as an alias by itself.
+            aliases = [alias for alias in attachment.texts("Aliases") if alias != service]
+            networks[key] = non_empty(aliases=aliases)
+        return networks
 
     def _network(self, network: Fields) -> str:
         if stack_label(network) != self._name or not is_overlay(network):
@@ -126,9 +131,9 @@ class StackFile:
             source=source,
             **renamed(mount, target="Target", read_only="ReadOnly", consistency="Consistency"),
             bind=renamed(bind, propagation="Propagation", create_host_path="CreateMountpoint")
-            | non_empty(recursive=bind.flag("NonRecursive") and "disabled"),
+            | non_empty(recursive="disabled" if bind.flag("NonRecursive") else None),
             volume=renamed(volume, nocopy="NoCopy", subpath="Subpath")
-            | non_empty(labels=not source and user_labels(volume)),
+            | non_empty(labels=None if source else user_labels(volume)),
             tmpfs=renamed(mount.fields("TmpfsOptions"), size="SizeBytes", mode="Mode"),
         )
 
@@ -150,8 +155,9 @@ class StackFile:
 
 
 def _file(key: str, reference: Fields, *, omits_defaults: bool = True) -> Json:
+    """Return a service's entry for the config or secret that is declared under `key`."""
     file = reference.fields("File")
     values = {"uid": file.text("UID"), "gid": file.text("GID"), "mode": file.integer("Mode")}
     if omits_defaults:
-        values = {name: value for name, value in values.items() if value not in ("0", 0o444)}
+        values = {name: value for name, value in values.items() if value != _FILE_DEFAULTS[name]}
     return {"source": key, "target": file.text("Name"), **values}
