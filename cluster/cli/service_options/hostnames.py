@@ -35,7 +35,10 @@ def split_hostnames(texts: Iterable[str]) -> tuple[list[str], list[str]]:
     ports: list[str] = []
     names: list[str] = []
     for text in texts:
-        (names if ",host=" in f",{text}" else ports).append(text)
+        if any(option.startswith("host=") for option in text.split(",")):
+            names.append(text)
+        else:
+            ports.append(text)
     return ports, names
 
 
@@ -55,7 +58,9 @@ def with_hostnames(labels: Mapping[str, str], texts: Sequence[str]) -> dict[str,
     for text in texts:
         options = key_values(text.split(","))
         host = options.pop("host")
-        if options.pop("published", _PORT) != _PORT or options.keys() - _LABELS.keys() or not host:
+        published = options.pop("published", _PORT)
+        unknown_keys = options.keys() - _LABELS.keys()
+        if published != _PORT or unknown_keys or not host:
             raise click.UsageError(
                 f"invalid hostname {text!r}: expected published={_PORT},target=…,host=…, and "
                 "optionally tls=…,client-ca=…,backend-protocol=…,proxy-protocol=…, or one of "
@@ -93,4 +98,8 @@ def without_hostnames(labels: Mapping[str, str], texts: Iterable[str]) -> dict[s
         left.remove(name)
     if left:
         return {**labels, HTTPS_LABEL: ",".join(left)}
-    return {key: it for key, it in labels.items() if not f"{key}.".startswith(f"{HTTPS_LABEL}.")}
+    return {key: value for key, value in labels.items() if not _is_https_label(key)}
+
+
+def _is_https_label(key: str) -> bool:
+    return key == HTTPS_LABEL or key.startswith(f"{HTTPS_LABEL}.")
