@@ -7,6 +7,9 @@
 5. **Build** and upload images, and repeat steps 2 to 4 with their digests (`images.build`).
 6. **Perform** the steps in stages, and wait for the services (`stages`, `progress`).
 7. **Record** the result as a release (`releases.recording`).
+8. **Wait** until a second node has each uploaded image (`images.build.wait_for_copies`).
+
+Except in a dry run, steps 2 to 8 hold the stack's lock (`lock`). The last request deletes it.
 
 Invariant: no service, network, secret or config is changed unless every step has passed the trial.
 
@@ -45,11 +48,12 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
         CliError: If the stack is rejected, a build fails, or a service fails to start.
         SystemExit: On Ctrl-C.
     """
-    # This comes first, so that a slow command cannot undo one that was started after it.
+    # The Raft index is read first, so that a slow command cannot undo one that started after it.
     start = UNKNOWN_START if options.is_dry_run else read_start(client)
     project, stack = load_stack(options)
     messages = StackMessages(quiet=options.quiet)
     lock = nullcontext(client) if options.is_dry_run else locked(client, stack.name, start)
+    # `daemon` is `client`, except that its requests fail once the lock is lost.
     with lock as daemon, compose_errors():
         _check_has_services(stack, options)
         builds, built = _prepare_builds(daemon, project, stack, options)

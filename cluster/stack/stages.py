@@ -31,7 +31,10 @@ class Step:
 
     change: StackChange
     perform: Callable[[], object] = lambda: None
-    """Sends the requests. It is called again after it raises `NotYetError`."""
+    """Sends the requests. It is called again after it raises `NotYetError`.
+
+    For a service, it leads to `service_writes.write_service`. See `object_steps` for the rest.
+    """
     body: Json = field(default_factory=Json)
     """The request that the trial validates, if any."""
     is_recreated: bool = False
