@@ -64,7 +64,8 @@ async def test_crashed_task_serves_again_after_its_delay(tmp_path: Path) -> None
         await start(bench, task_manager, replace(ONE.spec, restart=RestartPolicy(delay_s=20)))
         bench.runtime.finish(ONE.id, 1)
         await asyncio.sleep(19.9)
-        assert (backends(bench), bench.runtime.pid(ONE.id)) == ([], 0)
+        assert (phase_of(bench), bench.runtime.pid(ONE.id)) == (None, 0)
+        await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         await wait_until(lambda: backends(bench) == [ONE_ADDRESS])
         bench.managers_respond.set()
         assert await is_restarted(bench)
@@ -114,7 +115,7 @@ async def test_unhealthy_task_restarts_and_serves_only_when_healthy(
         is_failing.set()
         await wait_until(lambda: bench.status(ONE.id).restarts)
         is_failing.clear()
-        assert await wait_until(lambda: backends(bench)) > 2
+        assert await wait_until(lambda: phase_of(bench) is Phase.SERVING) > 2
 
 
 @virtual
