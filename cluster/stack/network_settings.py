@@ -25,8 +25,9 @@ def network_differences(daemon: Client, found: JsonObject, request: JsonObject) 
     options = found.fields("Options")
     options.pop(_VNI_OPTION, None)
     is_requested = _ENCRYPTED_OPTION in request.fields("Options")
-    if not is_requested and daemon.get("/swarm").flag("EncryptNetworks"):
-        options.pop(_ENCRYPTED_OPTION, None)
+    is_encrypted_unasked = _ENCRYPTED_OPTION in options and not is_requested
+    if is_encrypted_unasked and daemon.get("/swarm").flag("EncryptNetworks"):
+        del options[_ENCRYPTED_OPTION]
     # Removing the constraint asks for more access, so it counts although the file omits it.
     labels = {ATTACH_CONSTRAINT_LABEL, *request.fields("Labels")}
     deployed = {**_settings(found, labels), "Options": options}

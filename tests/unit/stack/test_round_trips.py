@@ -63,5 +63,5 @@ async def test_deployment_needs_one_request_per_changed_service(
 
     assert await count_round_trips() == 13 + SERVICES
     services["s0"]["command"] = "new"
-    assert await count_round_trips() == 15 + 1
-    assert await count_round_trips() == 15
+    assert await count_round_trips() == 14 + 1
+    assert await count_round_trips() == 14
