@@ -84,6 +84,14 @@ class Client:
         self._headers: Callable[[], Mapping[str, str]] = dict
         self._pool = ConnectionPool()
 
+    def connect(self) -> None:
+        """Open a connection for the next request, unless one is idle. ssh may ask for a password.
+
+        Raises:
+            DaemonUnreachableError: If the connection, the SSH login or the TLS handshake fails.
+        """
+        self._pool.put(self._pool.take() or self._connect())
+
     def close(self) -> None:
         """Stop keeping connections open, also in the copies of this client."""
         self._pool.close()
@@ -112,7 +120,7 @@ class Client:
 
     def read_each(self, read: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
         """Call a function that reads from this daemon for each item, concurrently if possible."""
-        self._pool.put(self._pool.take() or self._connect())  # only this thread can log in
+        self.connect()  # only this thread can log in
         if self._endpoint.uses_ssh_sessions():  # beyond sshd's `MaxSessions`, each needs a login
             return [read(item) for item in items]
         return map_concurrently(read, items)

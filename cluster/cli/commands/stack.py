@@ -6,6 +6,7 @@ noticeably slow down `stack ls`, `ps` and `services`.
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -141,6 +142,9 @@ def deploy(
     Changes are applied in stages, along `depends_on` and `pre_start`. --detach skips only the wait
     after the last stage.
     """
+    # A dry run connects later, so that it reports errors in the files even without a daemon.
+    if not dry_run:
+        _connect_while_importing("cluster.stack.deploy")
     from cluster.stack.deploy import deploy_stack  # noqa: PLC0415
     from cluster.stack.images.requests import ResolveMode  # noqa: PLC0415
     from cluster.stack.inputs import DeployOptions  # noqa: PLC0415
@@ -160,6 +164,15 @@ def deploy(
         quiet=quiet,
     )
     deploy_stack(client(), options)
+
+
+def _connect_while_importing(module: str) -> None:
+    """Connect to the daemon, and use the round trips of an SSH login to import a slow module."""
+    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415  (slow import)
+
+    with ThreadPoolExecutor(max_workers=1) as thread:
+        thread.submit(importlib.import_module, module)
+        client().connect()  # in the main thread, because only it sees Ctrl-C at a password prompt
 
 
 @stack.command()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import socket
 import threading
 from contextlib import AbstractContextManager
 from http.client import HTTPConnection
@@ -12,11 +13,13 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from cluster.cli.commands import stack
 from cluster.client import pool
 from cluster.client.api import Client, Query
 from cluster.client.endpoint import Endpoint
 from cluster.client.json_object import JsonObject
 from cluster.stack import lock
+from tests.fakes.backend import MemoryBackend
 from tests.unit.cli.conftest import Shell
 
 SERVICES = 10
@@ -65,3 +68,32 @@ async def test_deployment_needs_one_request_per_changed_service(
     services["s0"]["command"] = "new"
     assert await count_round_trips() == 14 + 1
     assert await count_round_trips() == 14
+
+
+async def test_deployment_connects_while_it_imports(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    together = threading.Barrier(2, overlap := Mock(), timeout=60)
+    real_connect = Endpoint.connect
+
+    def import_module(_name: str) -> None:
+        together.wait()
+
+    def connect(endpoint: Endpoint) -> socket.socket:
+        if not overlap.called:
+            together.wait()
+        return real_connect(endpoint)
+
+    monkeypatch.setattr(stack, "importlib", Mock(import_module=import_module))
+    monkeypatch.setattr(Endpoint, "connect", connect)
+    output = await shell.run("stack", "deploy", "-c", str(tmp_path / "missing.yaml"), "x", code=1)
+    assert "missing.yaml" in output
+    assert overlap.call_count == 1
+
+
+async def test_dry_run_reports_invalid_file_without_daemon(tmp_path: Path) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text("services: {web: {imag: web}}")
+    unreachable = Shell(tmp_path / "missing.sock", MemoryBackend())
+    output = await unreachable.run("stack", "deploy", "--dry-run", "-c", str(file), "x", code=1)
+    assert "did you mean image?" in output
