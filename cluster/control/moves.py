@@ -20,7 +20,15 @@ from dataclasses import replace
 from cluster.control.clock import DeadlineClock, wait_start
 from cluster.control.constraints import meets
 from cluster.control.replacement import down_node
-from cluster.control.slots import Slot, is_live, is_outdated, is_serving, serving_since
+from cluster.control.slots import (
+    Slot,
+    accepts_traffic,
+    is_impaired,
+    is_live,
+    is_outdated,
+    is_serving,
+    serving_since,
+)
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service, UpdateOrder
@@ -180,18 +188,22 @@ class Moves:
             return ()
         if not spec.update.parallelism:
             return waiting
-        free = spec.update.parallelism - taken - sum(map(self._is_busy, others))
-        return sorted(waiting, key=lambda slot: is_serving(slot.newest))[: max(0, free)]
+        # If none of them works, no move can cause an outage, so impaired replicas delay none.
+        needs_stand_in = any(accepts_traffic(slot.newest) for slot in waiting)
+        busy = sum(self._is_busy(slot, needs_stand_in=needs_stand_in) for slot in others)
+        free = spec.update.parallelism - taken - busy
+        return sorted(waiting, key=lambda slot: accepts_traffic(slot.newest))[: max(0, free)]
 
-    def _is_busy(self, slot: Slot) -> bool:
+    def _is_busy(self, slot: Slot, *, needs_stand_in: bool) -> bool:
         """Return whether a slot counts against the parallelism."""
         task, spec = slot.newest, self._service.spec
-        if is_serving(task) and down_node(self._snapshot, task) is None:
+        is_up = is_serving(task) and not (needs_stand_in and is_impaired(task))
+        if is_up and down_node(self._snapshot, task) is None:
             until = serving_since(task, self._clock.now) + spec.update.delay_s
             return task.moved_from is not None and not self._clock.is_past(until)
         if (task.moved_from or task.is_update) and not task.serving_since:
             return True
-        # While one replica restarts, stopping another could leave the service without any.
+        # While one replica restarts or is impaired, stopping another could leave none that works.
         stops_first = spec.update.order is UpdateOrder.STOP_FIRST
         has_predecessor = len(slot.tasks) > 1 or task.history is not None  # orphans are deleted
         has_run = has_predecessor or task.status.state >= TaskState.ASSIGNED

@@ -32,9 +32,8 @@ from cluster.control.slot_updates import EligibleNodes, SlotAction, SlotUpdates
 from cluster.control.slots import (
     Slot,
     SlotKey,
+    accepts_traffic,
     all_services,
-    is_live,
-    is_serving,
     should_run,
     slots_of,
     stop,
@@ -269,14 +268,14 @@ def _stateful_slot_numbers(
 def _best_first(slots: Iterable[Slot], eligible: EligibleNodes) -> list[Slot]:
     """Return the slots in the order in which a scale-down should keep them.
 
-    As in Docker Swarm, running slots come first. Ties are spread over nodes (the first slot of each
-    node, then the second of each, and so on), and then ordered by slot number.
+    Slots that accept traffic come first. Ties are spread over nodes (the first slot of each node,
+    then the second of each, and so on), and then ordered by slot number.
     """
     by_key = list(slots)
     running = {
         slot.key
         for slot in by_key
-        if any(is_live(t) and is_serving(t) and eligible.is_reachable(t) for t in slot.tasks)
+        if any(accepts_traffic(t) and eligible.is_reachable(t) for t in slot.tasks)
     }
     kept = sorted(by_key, key=lambda slot: slot.key not in running)
     seen: Counter[NodeId | None] = Counter()

@@ -26,6 +26,7 @@ from cluster.control.rollout import is_paused, is_updating
 from cluster.control.slots import (
     Slot,
     SlotKey,
+    is_impaired,
     is_live,
     is_outdated,
     is_serving,
@@ -181,16 +182,21 @@ class Replacements:
         if absence.is_held:
             return False
         # An update would count the unreachable task as serving, and stop further replicas.
-        if is_disposable and (is_updating(self._service) or not self._has_serving_replica):
+        if is_disposable and (is_updating(self._service) or not self._has_stand_in(task)):
             return True
         return absence.elapsed_s >= delay_s(self._snapshot, self._service)
 
+    def _has_stand_in(self, lost: Task) -> bool:
+        """Return whether a reachable replica serves at least as well as the lost one did."""
+        return any(is_impaired(lost) or not is_impaired(it) for it in self._serving_replicas)
+
     @cached_property
-    def _has_serving_replica(self) -> bool:
-        return any(
-            should_run(task) and is_serving(task) and not down_node(self._snapshot, task)
+    def _serving_replicas(self) -> list[Task]:
+        return [
+            task
             for task in self.tasks
-        )
+            if should_run(task) and is_serving(task) and not down_node(self._snapshot, task)
+        ]
 
 
 def _has_writable_mounts(task: Task) -> bool:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from cluster.control.standalone import containers
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NodeId
-from cluster.model.task import Task, TaskState, slot_name
+from cluster.model.task import UNHEALTHY, Reason, Task, TaskState, TaskStatus, slot_name
+from cluster.state.changes import ReportStatus
 from tests.unit.control.container_requests import make
 from tests.unit.control.world import World
 
@@ -26,6 +27,14 @@ def serving(world: World, service: str = "web") -> str:
         for it in world.tasks()
         if it.service == service and it.status.state is it.desired_state is TaskState.RUNNING
     )
+
+
+def impair(world: World, slot: int, message: str) -> None:
+    """Report that the only task of a slot keeps running, but is unhealthy or does not listen."""
+    (task,) = (it for it in world.tasks() if it.slot == slot)
+    reason = Reason.UNHEALTHY if message == UNHEALTHY else Reason.NONE
+    status = TaskStatus(TaskState.RUNNING, world.now, message, reason=reason)
+    world.apply([ReportStatus(task.id, task.node, status)])
 
 
 def run(world: World, *commands: str) -> dict[str, str | None]:

@@ -18,7 +18,9 @@ from cluster.model.labels import (
     read_settings,
 )
 from cluster.model.node import NodeState
+from cluster.model.task import NOT_LISTENING
 from cluster.state.changes import DeleteNetwork, PutCluster, PutNode
+from tests.unit.control.placements import impair
 from tests.unit.control.world import World
 
 SHARED_STORAGE = "volumes=data label.hivewire.node-bound=false"
@@ -100,6 +102,14 @@ def test_task_is_replaced_after_the_delay(service: str, cluster_s: int, expected
 @pytest.mark.parametrize("service", ["", "volumes=data:ro"])
 def test_last_stateless_replica_does_not_wait(service: str) -> None:
     Cluster(service).check_replaced_after(1, dead="a")
+
+
+@pytest.mark.parametrize(("impaired", "expected_s"), [([2], 1), ([1, 2], 30)])
+def test_last_working_replica_does_not_wait(impaired: list[int], expected_s: int) -> None:
+    cluster = Cluster("replicas=2")
+    for slot in impaired:
+        impair(cluster, slot, f"{NOT_LISTENING}80/tcp")
+    cluster.check_replaced_after(expected_s, dead="a")
 
 
 def test_scale_down_removes_the_unreachable_replica() -> None:
