@@ -42,8 +42,8 @@ from cluster.model.node import Node, NodeState, node_name
 from cluster.model.task import (
     SHORT_ID_LENGTH,
     Task,
-    TaskState,
     container_id,
+    has_process,
     is_standalone,
     slot_name,
     task_name,
@@ -180,7 +180,7 @@ async def _forward(
 
 
 def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
-    """Return the task, on any node, whose container has the given name or ID, or None.
+    """Return the task, on any node, whose container has the name, ID or kept hostname, or None.
 
     Matching is stricter than for local containers, so that a request cannot reach an unrelated
     container by accident: an ID prefix needs at least 12 digits, and the names of standalone
@@ -188,19 +188,18 @@ def find_remote_task(snapshot: Snapshot, name: str) -> Task | None:
     """
     tasks = snapshot.tasks.values()
     if len(name) >= SHORT_ID_LENGTH and set(name) <= set(hexdigits):
-        return next((task for task in tasks if container_id(task.id).startswith(name)), None)
-    found = [
-        task
-        for task in tasks
-        if name.startswith(task.service_name)
-        and not is_standalone(task)
-        and (
-            name == task_name(task)
-            or (task.status.state is TaskState.RUNNING and name == slot_name(task))
-        )
-    ]
+        found = [task for task in tasks if container_id(task.id).startswith(name)]
+        found = found or [it for it in tasks if it.kept_hostname == name and has_process(it.status)]
+    else:
+        found = [
+            task
+            for task in tasks
+            if name.startswith(task.service_name)
+            and not is_standalone(task)
+            and (name == task_name(task) or (has_process(task.status) and name == slot_name(task)))
+        ]
     # Prefer the newest, because a task on a down node stays RUNNING after it is replaced.
-    return max(found, key=lambda task: task.meta.created_at, default=None)
+    return max(found, key=lambda task: (task.status.state, task.meta.created_at), default=None)
 
 
 async def _send_request(

@@ -365,6 +365,12 @@ def lacks_declared_port(status: TaskStatus) -> bool:
     return is_not_listening(status) and status.message != NOT_LISTENING + ANY_PORT
 
 
+def has_process(status: TaskStatus) -> bool:
+    """Return whether a task's process runs. A task that is never healthy stays STARTING."""
+    awaits_health = status.state is TaskState.STARTING and status.pid > 0
+    return awaits_health or status.state is TaskState.RUNNING
+
+
 def is_unhealthy(status: TaskStatus) -> bool:
     """Return whether the status reports a replica that is unhealthy and keeps running."""
     # After a downgrade of its node, only the reason is cleared when the check passes again.

@@ -33,11 +33,17 @@ def container_path(daemon: Client, name: str) -> str:
         raise CliError(f"{name} is not running on this node. {error.reason}") from None
     if task is None:
         return _path(daemon, name)
-    state = task.text("Status.State")
-    awaits_health = state == "starting" and task.number("Status.ContainerStatus.PID") > 0
-    if state != "running" and not awaits_health:
+    if not has_process(task):
+        state = task.text("Status.State")
         raise CliError(f"{name} is not running (state: {state}): see `hivewire service ps`")
     return f"/containers/{task.text('Status.ContainerStatus.ContainerID')}"
+
+
+def has_process(task: JsonObject) -> bool:
+    """Return whether a task's process runs. A task that is never healthy stays `starting`."""
+    state = task.text("Status.State")
+    awaits_health = state == "starting" and task.number("Status.ContainerStatus.PID") > 0
+    return awaits_health or state == "running"
 
 
 def find_task(daemon: Client, name: str) -> JsonObject | None:

@@ -31,6 +31,7 @@ from cluster.model.task import (
     TaskState,
     can_use_ipv6,
     container_id,
+    has_process,
     hostname,
     is_ended,
     is_out_of_memory,
@@ -112,7 +113,7 @@ def container_state(task: Task) -> ContainerState | None:
     state = task.status.state
     if is_restarting(task.status):
         return ContainerState.RESTARTING
-    if state is TaskState.RUNNING or (state is TaskState.STARTING and task.status.pid):
+    if has_process(task.status):
         return ContainerState.RUNNING
     if state in (TaskState.READY, TaskState.STARTING):
         return ContainerState.CREATED

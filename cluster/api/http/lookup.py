@@ -14,7 +14,7 @@ from cluster.model.node import Node
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.syntax.text import printable
-from cluster.model.task import Task, TaskState, is_standalone, task_name
+from cluster.model.task import Task, has_process, is_standalone, task_name
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -110,10 +110,10 @@ def find_by_container_name(snapshot: Snapshot, name: str) -> Task | None:
             f"such as {min(it.spec.name for it in services)}.1"
         )
     tasks = snapshot.tasks.by_service.get(services[0].id, NO_TASKS).values()
-    running = [task for task in tasks if task.status.state is TaskState.RUNNING]
+    running = [task for task in tasks if has_process(task.status)]
     if not running:  # otherwise, a name such as `db` could match the ID of another container
         raise NotFoundError(f"No such container: {name}: {services[0].spec.name} is not running")
-    return max(running, key=lambda task: (-task.slot, task.meta.created_at))
+    return max(running, key=lambda task: (-task.slot, task.status.state, task.meta.created_at))
 
 
 def find_file(snapshot: Snapshot, kind: FileKind, text: str) -> SecretOrConfig:

@@ -6,6 +6,7 @@ import time
 
 import pytest
 
+from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
@@ -233,3 +234,30 @@ def test_release_that_does_not_listen_is_rolled_back_if_declared(world: World) -
     time.sleep(STALL_S)
     assert len(db.responders()) == 3
     assert len(db.responders() & old) == 2
+
+
+@simulated
+def test_task_that_was_never_healthy_is_found_by_its_names_on_other_nodes(world: World) -> None:
+    m1 = SimulatedCluster.form(world, managers=1, workers=1)["m1"]
+    m1.hivewire(
+        "service create --detach --name db --constraint node.role==worker --health-cmd false "
+        f"--health-interval 2s --label {CONTAINER_NAME_LABEL}=postgres {OWN_VOLUME} app"
+    )
+    wait_for_remedy(m1, "replica-unhealthy")
+    (task,) = m1.tasks("db")
+    container = m1.get(f"/tasks/{task.id}").text("Status.ContainerStatus.ContainerID")
+    hostname = m1.get(f"/containers/{container}/json").text("Config.Hostname")
+    for name in ("db.1", "postgres", hostname):
+        assert m1.get(f"/containers/{name}/json").text("State.Health.Status") == "unhealthy"
+
+
+@simulated
+def test_job_runs_beside_the_files_of_a_replica_that_was_never_healthy(world: World) -> None:
+    m1 = SimulatedCluster.form(world, managers=1, workers=0)["m1"]
+    m1.hivewire(
+        "service create --detach --name db --health-cmd false --health-interval 2s "
+        "--restart-condition none --mount dst=/data app"
+    )
+    wait_for_remedy(m1, "replica-unhealthy")
+    error = m1.hivewire("service run --volumes read-only db -- true", status=1)
+    assert "anonymous volume at /data" in error

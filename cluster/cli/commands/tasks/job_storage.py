@@ -14,7 +14,7 @@ from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.syntax.text import printable
 from cluster.model.volume import is_node_directory, is_system_path
 from cluster.terminal.output import echo
-from cluster.terminal.target import find_task
+from cluster.terminal.target import find_task, has_process
 
 
 def with_same_files(daemon: Client, parent: str, job: Json, *, is_required: bool) -> Json:
@@ -33,7 +33,7 @@ def with_same_files(daemon: Client, parent: str, job: Json, *, is_required: bool
         task = find_task(daemon, parent)
     except CliError:  # it has no task, so only bound volumes can have data
         return job
-    if task is None or task.text("Status.State") != "running":
+    if task is None or not has_process(task):
         return job
     if obstacle := _obstacle(daemon, parent, task):
         if is_required:
