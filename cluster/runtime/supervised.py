@@ -754,7 +754,9 @@ class SupervisedRuntime:
 
 
 def _mount_request(run_spec: RunSpec) -> MountRequest:
-    return MountRequest(run_spec.task_id, run_spec.mounts, run_spec.slot, run_spec.bound_targets)
+    return MountRequest(
+        run_spec.task_id, run_spec.mounts, run_spec.slot, run_spec.bound_targets, run_spec.stack
+    )
 
 
 def _raise_if_storage_may_return(error: Exception) -> None:

@@ -344,12 +344,25 @@ class Catalog:
         if uses != self._uses.get(task, []):
             self._uses[task] = uses
             self.save()
-        for one in requested:
-            self._record_if_external(one)
+        self.record_external(requested)
         if new := self._with_data(uses) - self._expected:  # only now do their directories exist
             self._expected |= new
             self.save()
         return {use.target: self._volumes[use.volume] for use in uses}
+
+    def record_external(self, requested: Sequence[VolumeRequest]) -> None:
+        """Remove a stack's label from the volumes that it has created, but now declares external.
+
+        `stack rm --volumes` selects by that label, also when the declaration is gone.
+        """
+        self._load()
+        for one in requested:
+            volume = self._volumes.get(one.name)
+            is_external = bool(one.stack) and STACK_LABEL not in one.labels
+            if volume and is_external and volume.labels.get(STACK_LABEL) == one.stack:
+                labels = {key: value for key, value in volume.labels.items() if key != STACK_LABEL}
+                self._volumes[volume.name] = replace(volume, labels=labels)
+                self.save()
 
     def release(self, task: str) -> Sequence[str]:
         """Release a task's volumes and remove its anonymous ones.
@@ -477,18 +490,6 @@ class Catalog:
         self._forget_disk(name)
         self._volumes[new_name] = Volume(new_name, self._volumes.pop(name).created_at)
         return True
-
-    def _record_if_external(self, requested: VolumeRequest) -> None:
-        """Remove a stack's label from a volume that it has created, but now declares external.
-
-        `stack rm --volumes` selects by that label, also when the declaration is gone.
-        """
-        volume = self._volumes.get(requested.name)
-        is_external = bool(requested.stack) and STACK_LABEL not in requested.labels
-        if volume and is_external and volume.labels.get(STACK_LABEL) == requested.stack:
-            labels = {key: value for key, value in volume.labels.items() if key != STACK_LABEL}
-            self._volumes[volume.name] = replace(volume, labels=labels)
-            self.save()
 
     def _with_data(self, uses: Iterable[VolumeRef]) -> set[str]:
         """Return the named volumes among `uses` that store their files in the data root."""

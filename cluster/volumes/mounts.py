@@ -67,6 +67,8 @@ class MountRequest:
     """The `slot_key` of the task."""
     bound_targets: Collection[str] = ()
     """The targets of the mounts that hold the data to which the task's replica is bound."""
+    stack: str = ""
+    """Name of the task's stack, if it has one."""
 
 
 class TaskMounts:
@@ -99,6 +101,11 @@ class TaskMounts:
         """Monitor the disks of a task that a previous daemon has started."""
         if sources := await self._sources(request):
             self._store.disks.resume(request.task, service_of_slot(request.slot), sources)
+        # COMPAT(0.5): it has left a stack's label on the volumes that the stack declares external.
+        volumes = [it for it in request.mounts if it.kind is MountKind.VOLUME]
+        if volumes and request.stack:
+            requested = [_volume_request(it, request.slot, request.stack) for it in volumes]
+            await self._store.record_external(requested)
 
     async def has_hung_data(self, task: str) -> bool:
         """See `TaskDisks.has_hung_data`."""

@@ -286,6 +286,10 @@ class VolumeStore:
                 attached[target] = await self._mounted(volume)
         return attached
 
+    async def record_external(self, requested: Sequence[VolumeRequest]) -> None:
+        """See `Catalog.record_external`. `attach` does this too."""
+        await self._in_thread(partial(self._catalog.record_external, requested))
+
     async def fill(
         self,
         volume: AttachedVolume,

@@ -18,6 +18,7 @@ from cluster.linux import mount_table, syscalls
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
+from cluster.model.label_names import STACK_LABEL
 from cluster.volumes import task_disks
 from cluster.volumes.catalog import data_directory
 from cluster.volumes.disk_records import DiskUnavailableError
@@ -264,6 +265,17 @@ def test_task_of_the_previous_release_is_recorded_while_it_runs(daemon: Daemon) 
         daemon.restart()
         disk.unmount()
         assert daemon.refusal(mount)[0] is FaultKind.STORAGE_MISSING
+
+
+@pytest.mark.parametrize("declared", [{}, {STACK_LABEL: "shop"}], ids=["external", "own"])
+def test_task_of_the_previous_release_has_its_external_volume_recorded(
+    daemon: Daemon, declared: dict[str, str]
+) -> None:
+    daemon.run(daemon.store.create("shop_data", {STACK_LABEL: "shop"}, {}))
+    mount = Mount(MountKind.VOLUME, "/data", "shop_data", labels=tuple(declared.items()))
+    daemon.run(daemon.mounts.resume(MountRequest("old", [mount], "db.1", stack="shop")))
+    daemon.restart()
+    assert daemon.run(daemon.store.find("shop_data")).labels == declared
 
 
 def test_fstab_protects_a_slot_without_a_record(daemon: Daemon) -> None:
