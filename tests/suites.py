@@ -128,6 +128,11 @@ SUBJECT_SUITES = {
         "setup-tutorial",
         f"{_PYTEST} tests/system/tutorial -n 3 --dist loadfile",
     ),
+    "compose-life-cycle": Suite(
+        "Running containers against those of Compose and dockerd (root, micromamba)",
+        "setup-applications",
+        f"{_PYTEST} tests/system/compose_life_cycle -rP --timeout 900",
+    ),
     "streams": Suite(
         "100 MB through each command, with stalls and cut connections (root)",
         "setup-test",

@@ -9,6 +9,7 @@ from cluster.compose.build import REJECTED as REJECTED_IN_BUILD
 from cluster.compose.ignored import ADVICE, TRANSLATED
 from cluster.compose.project import SECTIONS
 from cluster.compose.schema import Schema, specification
+from docs.generate import compose_life_cycle
 from docs.generate.markdown import table
 
 _INTRODUCTION = """
@@ -246,6 +247,7 @@ def blocks() -> Iterator[str]:
             yield f"These keys are under `{prefix.removesuffix('.')}`."
         yield table(("Key", "Status", "Notes"), rows[prefix])
     yield _COMPARISON
+    yield from compose_life_cycle.blocks()
 
 
 def schema_keys(

@@ -15,6 +15,7 @@ REQUIRED_SUITES = {
     "test-arm64": ("cluster/linux", "dataplane/libseccomp.py", "dataplane/sidecar/privileges.py"),
     "test-browser": ("cluster/api/dashboard",),
     "test-compose-comparison": ("cluster/compose",),
+    "test-compose-life-cycle": ("cluster/runtime/oci.py", "cluster/runtime/prepare.py"),
     "test-dns-comparison": ("dataplane/dns",),
     "test-examples": ("deploy/examples",),
     "test-fresh": ("Makefile", "deploy/requirements*", "deploy/setup"),

@@ -1,0 +1,1 @@
+"""Compares what containers see under `hivewire stack deploy` and under Docker Compose."""
