@@ -127,7 +127,7 @@ DIFFERENCES = (
         "They tell a replica who it is.",
     ),
     Difference(
-        "A tmpfs without `mode`, for a user other than root",
+        "A tmpfs without `mode`, if the container's user or the directory's owner is not root",
         "Has the mode of the image's directory",
         "Has mode 1777",
         "It belongs to root, so the container could usually not write to it.",

@@ -256,15 +256,20 @@ def _mount(config: ShimConfig, bundle: str) -> None:
 
 
 def _with_image_modes(mounts: Mounts, root: str) -> Mounts:
-    """Replace the option `IMAGE_MODE` with the mode of the target in `root`, if that exists."""
+    """Replace the option `IMAGE_MODE` with the mode of the target in `root`, if root owns that.
+
+    Another owner is a user to which the container switches. That user could not write to the tmpfs
+    with the directory's mode, because a tmpfs cannot be given to it with Docker's `uid` option.
+    """
     replaced: list[tuple[str, ...]] = []
     for target, source, words, *hidden in mounts:
         options = words.split(",")
         if binds.IMAGE_MODE in options:
             options.remove(binds.IMAGE_MODE)
             with contextlib.suppress(OSError):
-                mode = os.lstat(resolve_mount_target(root, target)).st_mode
-                options.append(f"mode={stat.S_IMODE(mode):o}")
+                status = os.lstat(resolve_mount_target(root, target))
+                if status.st_uid == 0:
+                    options.append(f"mode={stat.S_IMODE(status.st_mode):o}")
         replaced.append((target, source, ",".join(options), *hidden))
     return tuple(replaced)
 

@@ -81,6 +81,10 @@ def _follows_its_tag(it: Service) -> bool:
     return not it.has_data and it.keys.get("image", "").startswith(MOVING)
 
 
+def _has_tmpfs(it: Service) -> bool:
+    return "tmpfs" in it.keys
+
+
 def _has_tmpfs_as_other_user(it: Service) -> bool:
     default = "app" if it.keys.get("image", "").endswith("configured") else "root"
     return "tmpfs" in it.keys and it.keys.get("user", default) != "root"
@@ -138,8 +142,9 @@ DELIBERATE: Mapping[str, Sequence[Rule]] = {
         Rule("up", "process limit", "max", "many", _lacks_process_limit)
     ],
     "Further variables": [Rule("up", "variable HIVEWIRE_*", NONE, "*")],
-    "A tmpfs without `mode`, for a user other than root": [
+    "A tmpfs without `mode`, if the container's user or the directory's owner is not root": [
         Rule("up", "file /*", "0:0 7?? directory", "0:0 1777 directory", _has_tmpfs_as_other_user),
+        Rule("up", "file /cache", "0:0 750 directory", "0:0 1777 directory", _has_tmpfs),
         Rule("up", "writable /run", NONE, "yes", _has_tmpfs_as_other_user),
         Rule("up", "writable /cache", NONE, "yes", _has_tmpfs_as_other_user),
     ],

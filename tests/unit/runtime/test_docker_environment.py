@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from cluster.model.container import ContainerOptions, Mount, MountKind
@@ -74,3 +76,10 @@ async def test_tmpfs_has_the_mode_of_the_images_directory_for_root(
     )
     script = "echo $(stat -c %a /run /new /own /ro /dev/shm)"
     assert await harness.run("container", script, user=user, mounts=mounts) == f"{modes}\n"
+
+
+async def test_user_that_owns_the_images_directory_can_write_to_its_tmpfs(harness: Harness) -> None:
+    (harness.root / "cache").mkdir(mode=0o750)
+    os.chown(harness.root / "cache", 1000, 1000)
+    mounts = (Mount(MountKind.TMPFS, "/cache"),)
+    assert await harness.run("container", "stat -c %a /cache", user="0", mounts=mounts) == "1777\n"
