@@ -69,7 +69,10 @@ class Server(ABC):
         """Return the node's PID of the server's main process."""
         top = self.node.get(f"/containers/{self.container()}/top").get("Processes")
         rows = cast("list[list[str]]", top)
-        (pid,) = (row[1] for row in rows if Path(row[-1].split()[0]).name == self.PROCESS)
+        named = [row for row in rows if Path(row[-1].split()[0]).name == self.PROCESS]
+        parents = {row[1]: row[2] for row in named}
+        # A child has the same name between its fork and the change of its title.
+        (pid,) = (pid for pid, parent in parents.items() if parent not in parents)
         return pid
 
     def wait_until_healthy(self, *, replacing: str = "") -> None:
