@@ -35,7 +35,7 @@ from cluster.stack.images.selection import (
     is_tag,
     is_version_of,
 )
-from cluster.stack.specs import image_of
+from cluster.stack.specs import bound_service, image_of
 
 _STORAGE_LABELS = (NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL)
 
@@ -156,7 +156,7 @@ class RequestReader:
         written = {it.text("Source") for it in spec.items(MOUNTS) if not it.flag("ReadOnly")}
         # Slots that were scaled away may have an older version, and they have the highest numbers.
         for binding in sorted(self.bindings, key=lambda it: it.number("Slot")):
-            is_own = binding.text("Owner").rpartition(".")[0] == owner
+            is_own = bound_service(binding) == owner
             last_image = binding.text("Image")
             is_its_data = is_own or binding.text("Name") in written
             if is_its_data and last_image and is_version_of(last_image, image):

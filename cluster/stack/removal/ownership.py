@@ -20,6 +20,7 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.fields import MOUNTS
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
+from cluster.stack.specs import bound_service
 
 _SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
 
@@ -85,7 +86,8 @@ def plan_volumes(stack: str, services: Sequence[JsonObject], survey: VolumeSurve
     bindings = [
         binding
         for binding in survey.bindings
-        if binding.text("Owner").startswith(f"{stack}_") and _owner(binding) not in other_names
+        if binding.text("Owner").startswith(f"{stack}_")
+        and bound_service(binding) not in other_names
     ]
     labeled, unlabeled = _split_by_label(stack, survey)
     mounts = [mount for service in services for mount in _volume_mounts(service)]
@@ -144,8 +146,8 @@ def _other_users(others: Sequence[JsonObject], survey: VolumeSurvey) -> Iterator
         for mount in _volume_mounts(service):
             yield mount.text("Source"), f"service {service.text('Spec.Name')}"
     for binding in survey.bindings:
-        if _owner(binding) in other_names:
-            yield binding.text("Name"), f"service {_owner(binding)}"
+        if bound_service(binding) in other_names:
+            yield binding.text("Name"), f"service {bound_service(binding)}"
     for node in survey.nodes:
         for container in node.containers:
             service_name = str(container.fields("Labels").get(_SERVICE_NAME_LABEL, ""))
@@ -173,8 +175,3 @@ def _unchecked(node: NodeListing, bindings: Sequence[JsonObject]) -> str:
 def _volume_mounts(service: JsonObject) -> list[JsonObject]:
     mounts = service.at("Spec").items(MOUNTS)
     return [it for it in mounts if it.text("Type") == "volume" and it.text("Source")]
-
-
-def _owner(binding: JsonObject) -> str:
-    """Return the name of the service to which a volume is bound."""
-    return binding.text("Owner").rpartition(".")[0]

@@ -30,6 +30,7 @@ from cluster.compose.tree import ComposeError, Problems, YamlNode
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, numeric_owner
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.stack.specs import bound_service
 from cluster.stack.storage.image_volumes import is_image_volume
 from cluster.stack.storage.shared_volumes import share_directories
 from cluster.stack.storage.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
@@ -206,10 +207,6 @@ def _volume(stack: str, uses: Sequence[_Use]) -> _Storage:
     return _Storage("volume", name, volume_options={"Labels": labels})
 
 
-def _owner(binding: JsonObject) -> str:
-    return binding.text("Owner").rpartition(".")[0]
-
-
 def _earlier_storage(
     stack: Stack, path: str, uses: Sequence[_Use], deployed: Deployed
 ) -> _Storage | None:
@@ -218,7 +215,7 @@ def _earlier_storage(
     for binding in deployed.bindings:
         if binding.text("Name") == volume.source:
             return volume
-        if binding.text("Name") == path and _owner(binding) in stack.definitions["service"]:
+        if binding.text("Name") == path and bound_service(binding) in stack.definitions["service"]:
             return _Storage("bind", path, binding.text("NodeID"))
     return next(filter(None, (_deployed_storage(use, deployed) for use in uses)), None)
 
@@ -330,7 +327,7 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
     mounted = {it.get("Source") for spec in stack.services for it in container_of(spec, "Mounts")}
     renamed = deployed.services.keys() - stack.definitions["service"].keys()
     for binding in deployed.bindings:
-        name, owner = binding.text("Name"), _owner(binding)
+        name, owner = binding.text("Name"), bound_service(binding)
         if is_image_volume(name):
             continue  # it stays mounted, unless the file replaces it at its own path
         if name not in mounted and (owner == service or (owner in renamed and "/" in name)):

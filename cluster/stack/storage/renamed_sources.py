@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import MOUNTS
 from cluster.compose.stack import Stack
+from cluster.stack.specs import bound_service
 from cluster.stack.storage.relative_mounts import Deployed
 
 _LEVEL = "Description.Engine.ProtocolLevel"
@@ -36,7 +37,7 @@ def _check_service(
     stack: Stack, spec: JsonObject, stored: JsonObject, bindings: Sequence[JsonObject]
 ) -> None:
     name = spec.text("Name")
-    bound = {it.text("Name") for it in bindings if it.text("Owner").rpartition(".")[0] == name}
+    bound = {it.text("Name") for it in bindings if bound_service(it) == name}
     sources = {it.text("Target"): it.text("Source") for it in spec.items(MOUNTS)}
     for mount in stored.items(MOUNTS):
         old = mount.text("Source")

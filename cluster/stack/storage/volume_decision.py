@@ -19,6 +19,7 @@ from cluster.compose.fields import Json, service_name
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.volume import RESTORED
+from cluster.stack.specs import bound_service
 from cluster.stack.storage.hidden_volumes import refusal
 from cluster.stack.storage.image_volumes import ServiceVolumes
 from cluster.stack.storage.relative_mounts import Deployed
@@ -155,7 +156,7 @@ class VolumeDecider:
         return [
             binding
             for binding in self.deployed.bindings
-            if _owner(binding) in (service.name, RESTORED)
+            if bound_service(binding) in (service.name, RESTORED)
             if service.is_left_out(binding.text("Name"))
         ]
 
@@ -224,7 +225,8 @@ class VolumeDecider:
         service = service.with_bound_volumes([*declared, *earlier_paths], names)
         for binding in self._unmounted_bindings(service):
             is_silent = binding.text("NodeID") not in answers.listings
-            if is_silent and _owner(binding) == service.name:  # it would start without this data
+            # The service would start without this data.
+            if is_silent and bound_service(binding) == service.name:
                 name = binding.text("Name")
                 raise service.definition.error(
                     f"{service.name} has data in {name} on node {binding.text('Node')}, which does "
@@ -250,11 +252,6 @@ class VolumeDecider:
                     f"volumes_from would omit {', '.join(paths)}: list the mounts of {key} in its "
                     "`volumes`, each with a source that does not depend on the service"
                 )
-
-
-def _owner(binding: JsonObject) -> str:
-    """Return the name of the service that a binding belongs to."""
-    return binding.text("Owner").rpartition(".")[0]
 
 
 def _labeled_volumes(
