@@ -53,7 +53,7 @@ class NodeListing:
 
 
 @dataclass(frozen=True, slots=True)
-class VolumeSurvey:
+class ClusterVolumes:
     """The volumes of the whole cluster, and everything that can use them."""
 
     nodes: Sequence[NodeListing]
@@ -72,7 +72,7 @@ class VolumePlan:
     """A message for each node that has not answered, and may have further volumes."""
 
 
-def plan_volumes(stack: str, services: Sequence[JsonObject], survey: VolumeSurvey) -> VolumePlan:
+def plan_volumes(stack: str, services: Sequence[JsonObject], survey: ClusterVolumes) -> VolumePlan:
     """Decide about a stack's volumes.
 
     Args:
@@ -111,7 +111,9 @@ def plan_volumes(stack: str, services: Sequence[JsonObject], survey: VolumeSurve
     )
 
 
-def _split_by_label(stack: str, survey: VolumeSurvey) -> tuple[list[VolumeCopy], list[VolumeCopy]]:
+def _split_by_label(
+    stack: str, survey: ClusterVolumes
+) -> tuple[list[VolumeCopy], list[VolumeCopy]]:
     """Return the volumes that have the stack's label, and all others."""
     labeled: list[VolumeCopy] = []
     unlabeled: list[VolumeCopy] = []
@@ -135,7 +137,7 @@ def _lost_with_their_nodes(
             yield name, f"it is bound to node {binding.text('Node')}, which was removed. {remedy}"
 
 
-def _other_users(others: Sequence[JsonObject], survey: VolumeSurvey) -> Iterator[tuple[str, str]]:
+def _other_users(others: Sequence[JsonObject], survey: ClusterVolumes) -> Iterator[tuple[str, str]]:
     """Yield a volume and its user, for each use by a container or by one of the `others`.
 
     A service's spec shows its volumes even if it has no task. If their names are templates, its

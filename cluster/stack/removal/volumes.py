@@ -12,7 +12,7 @@ from http import HTTPStatus
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.stack.removal.ownership import NodeListing, VolumeCopy, VolumeSurvey
+from cluster.stack.removal.ownership import ClusterVolumes, NodeListing, VolumeCopy
 
 LISTING_TIMEOUT_S = 15.0
 DELETION_TIMEOUT_S = 600.0
@@ -23,13 +23,13 @@ RETRY_PERIOD_S = 0.2
 _BINDINGS_PATH = "/hivewire/volume-bindings"
 
 
-def survey_volumes(daemon: Client) -> VolumeSurvey:
+def survey_volumes(daemon: Client) -> ClusterVolumes:
     """Read the volumes of all nodes, and their users. A node's failure is part of the result."""
     nodes, services, bindings = daemon.get_all(
         ("/nodes", None), ("/services", None), (_BINDINGS_PATH, None)
     )
     read = partial(_listing, daemon.with_timeout(LISTING_TIMEOUT_S))
-    return VolumeSurvey(daemon.read_each(read, nodes.items()), services.items(), bindings.items())
+    return ClusterVolumes(daemon.read_each(read, nodes.items()), services.items(), bindings.items())
 
 
 def _listing(daemon: Client, node: JsonObject) -> NodeListing:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
-from cluster.stack.removal.ownership import NodeListing, VolumeSurvey, plan_volumes
+from cluster.stack.removal.ownership import ClusterVolumes, NodeListing, plan_volumes
 
 _VALUES = st.recursive(
     st.none() | st.integers() | st.text() | st.sampled_from(["shop", "shop_data"]),
@@ -26,7 +26,7 @@ def test_untrusted_listing_selects_only_volumes_of_its_own_node(
     volumes: list[JsonObject], containers: list[JsonObject]
 ) -> None:
     honest = NodeListing("n1", "m1", [JsonObject({"Name": "shop_data"})])
-    survey = VolumeSurvey([honest, NodeListing("n2", "w1", volumes, containers)], [], [])
+    survey = ClusterVolumes([honest, NodeListing("n2", "w1", volumes, containers)], [], [])
     plan = plan_volumes("shop", [], survey)
     assert all(it.node_id == "n2" and it.name != "shop_data" for it in plan.deletions)
     shown = [*map(str, plan.deletions), *plan.kept, *plan.kept.values()]
