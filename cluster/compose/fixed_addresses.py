@@ -30,7 +30,7 @@ def _fixed_addresses(service: YamlNode) -> Iterator[str]:
 
 
 def _used_addresses(service: YamlNode) -> Iterator[tuple[YamlNode, str, str]]:
-    """Yield the definition of each address that a service is told to use, and the alternative."""
+    """Yield the definition of each address that a service is set to use, and the alternative."""
     for item in texts(service.at("dns")):
         yield item, item.text(), "Remove this entry, or use a DNS server outside of the stack"
     hosts = service.at("extra_hosts")

@@ -129,7 +129,7 @@ def has_implied_defaults(node: YamlNode) -> bool:
 
 
 class PullPolicy(Enum):
-    """What becomes of a deployed service when its tag moves."""
+    """Whether a deployed service gets the new image when its tag moves."""
 
     ALWAYS = auto()
     """It gets the new image."""

@@ -343,7 +343,7 @@ def _start_absence(node: Node, timers: _Timers, term_s: float) -> None:
         is_held = absence.is_held
     else:
         timers.silent_since = timers.absent_since(term_s)
-        # If nothing was heard of the node, the whole cluster has probably restarted, and the node
+        # If the node has not reported yet, the whole cluster has probably restarted, and the node
         # is still booting.
         has_sent_heartbeat = timers.heartbeat_at > 0
         is_held = timers.was_unseen and not has_sent_heartbeat

@@ -52,7 +52,7 @@ def history_after(before: Task | None, spec: TaskSpec, now: float) -> SlotHistor
     attempts = _attempts_after(before, now)
     has_ended_by_itself = should_run(before) and is_ended(before.status.state)
     if not has_ended_by_itself:
-        return SlotHistory(last_good_node, attempts=attempts)  # a move is nobody's failure
+        return SlotHistory(last_good_node, attempts=attempts)  # a move is not a failure
 
     window_start = now - FAILURES_WINDOW_S
     # The recorded failures are those on the last good node, and say nothing about another one.

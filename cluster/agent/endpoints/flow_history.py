@@ -82,7 +82,7 @@ class FlowHistory:
             async with asyncio.timeout(COPY_TIMEOUT_S):
                 for sandbox in removed:
                     if sandbox.id not in assigned:
-                        continue  # its task is deleted, so nobody can ask for its records
+                        continue  # its task is deleted, so no client can ask for its records
                     flows = await self._read_sandbox(self._plan, sandbox, with_open=False)
                     if flows is not None:
                         ended[sandbox.id] = flows

@@ -6,7 +6,7 @@ The first of these that applies decides:
 2. `--resolve-image`, if it is given.
 3. The service's `pull_policy`.
 4. Otherwise, a service follows its tag, unless it has data of its own. For such a service, a moved
-   tag may be its next release, or an upgrade of a database that nobody has asked for.
+   tag may be its next release, or an unwanted upgrade of a database.
 
 Source: decision 0109.
 """

@@ -63,7 +63,7 @@ class ClusterVolumes:
 
 @dataclass(frozen=True, slots=True)
 class VolumePlan:
-    """What becomes of the volumes that a stack has created or used."""
+    """The decision to delete or keep each volume that a stack has created or used."""
 
     deletions: Sequence[VolumeCopy] = ()
     kept: dict[str, str] = field(default_factory=dict[str, str])

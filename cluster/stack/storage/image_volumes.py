@@ -71,7 +71,7 @@ class ServiceVolumes:
             ComposeError: If the service has such a volume, and becomes global.
         """
         definition = stack.definitions["service"][str(spec["Name"])]
-        is_job = is_job_spec(JsonObject(spec))  # each run of a job starts anew
+        is_job = is_job_spec(JsonObject(spec))  # each run of a job starts empty
         service = cls(
             stack_name=stack.name,
             spec=spec,

@@ -165,7 +165,7 @@ class VolumeDecider:
     ) -> None:
         """Reject new storage at a path while a silent node may have the data for that path.
 
-        The replica would start with an empty volume, and nobody would notice the old one.
+        The replica would start with an empty volume, and the old one would go unnoticed.
         """
         gets_generated_volume = service.keeps_all or service.needs_new_storage(declared)
         replaces_anonymous = gets_generated_volume and service.anonymous_paths(declared)
