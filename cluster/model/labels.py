@@ -22,7 +22,13 @@ import msgspec
 
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ID_LENGTH, NodeId
-from cluster.model.label_names import DEVICES_LABEL, HTTPS_LABEL, SCHEDULE_LABEL, ZONE_LABEL
+from cluster.model.label_names import (
+    DEVICES_LABEL,
+    HTTPS_LABEL,
+    JOB_OF_LABEL,
+    SCHEDULE_LABEL,
+    ZONE_LABEL,
+)
 from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.protocol_level import Since
 from cluster.model.syntax.devices import DEVICES_MAX, Device, parse_devices
@@ -49,7 +55,6 @@ STOP_DELAY_LABEL = "hivewire.stop-delay"
 TIMEZONE_LABEL = f"{SCHEDULE_LABEL}.timezone"
 MISSED_RUNS_LABEL = f"{SCHEDULE_LABEL}.missed"
 ATTACHED_LABEL = "hivewire.attached"
-JOB_OF_LABEL = "hivewire.job-of"
 REPLACEMENT_DELAY_S_MAX = DURATION_S_MAX
 """Longest configurable delay before the tasks of a DOWN node are replaced.
 

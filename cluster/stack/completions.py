@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import purpose_of_spec
 from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import Json
 from cluster.compose.service import PullPolicy, pull_policy
 from cluster.compose.stack import Stack
 from cluster.model.problems import CLEAN_EXIT_REMEDY
 from cluster.model.stack.purpose import FINAL_CONDITIONS, Purpose
-from cluster.terminal.service_status import is_job, purpose_of_spec, status_of
+from cluster.terminal.service_status import is_job, status_of
 
 _POLICY = "TaskTemplate.RestartPolicy"
 _CONDITION = f"{_POLICY}.Condition"

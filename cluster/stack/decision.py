@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import image_of
 from cluster.compose.dependencies import Condition, Dependency, pre_start_name
 from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
@@ -26,7 +27,6 @@ from cluster.stack.images.selection import (
 )
 from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
-from cluster.stack.specs import image_of
 from cluster.stack.storage.relative_mounts import resolve_mounts
 from cluster.stack.storage.renamed_sources import check_renamed_sources
 from cluster.stack.storage.shared_volumes import with_shared_volumes

@@ -13,10 +13,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import is_job_spec
 from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
-from cluster.stack.derived_jobs import is_job_spec
 
 _KEEPS_COMPOSE = (
     "{} keeps Compose's defaults, as deployed. So that it also gets them as a new service, add "

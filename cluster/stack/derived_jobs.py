@@ -9,13 +9,12 @@ from __future__ import annotations
 import re
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import CONTAINER, parent_of
 from cluster.compose.fields import IMAGE_LABEL, Json
-from cluster.model.label_names import STACK_LABEL
-from cluster.model.labels import JOB_OF_LABEL
+from cluster.model.label_names import JOB_OF_LABEL, STACK_LABEL
 
 _INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|attached|schedule).*")
 """Labels that a job inherits. Those of other programs could make a proxy route requests to it."""
-_CONTAINER = "TaskTemplate.ContainerSpec"
 _OWN_NAME = re.compile(r"\{\{\s*\.Service\.Name\s*\}\}")
 
 
@@ -31,7 +30,7 @@ def derived_job(
         is_read_only: Mount named volumes and host paths read-only.
     """
     owner = parent_of(parent) or parent.text("Name")
-    container = parent.at(_CONTAINER)
+    container = parent.at(CONTAINER)
     labels = {
         key: value
         for key, value in parent.fields("Labels").items()
@@ -63,13 +62,3 @@ def derived_job(
             "RestartPolicy": {"Condition": "none"},
         },
     }
-
-
-def is_job_spec(spec: JsonObject) -> bool:
-    """Return whether a spec is that of a replicated or global job."""
-    return not {"ReplicatedJob", "GlobalJob"}.isdisjoint(spec.fields("Mode"))
-
-
-def parent_of(spec: JsonObject) -> str:
-    """Return the name of the service from which a spec is derived, or an empty string."""
-    return str(spec.fields("Labels").get(JOB_OF_LABEL, ""))

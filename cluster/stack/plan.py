@@ -22,10 +22,10 @@ from dataclasses import dataclass, field, replace
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import image_of, parent_of
 from cluster.compose.plan import StackAction, StackChange, render
 from cluster.compose.stack import Stack
 from cluster.stack.decision import Decision
-from cluster.stack.derived_jobs import parent_of
 from cluster.stack.images.selection import ImageChoice
 from cluster.stack.inputs import DeployOptions
 from cluster.stack.object_steps import ObjectPlanner
@@ -34,7 +34,6 @@ from cluster.stack.prediction import obstacles, run_trial
 from cluster.stack.progress import StackMonitor
 from cluster.stack.report import Report
 from cluster.stack.service_steps import ServicePlanner
-from cluster.stack.specs import image_of
 from cluster.stack.stages import Stages, Step
 from cluster.terminal.output import echo, progress_display
 

@@ -8,10 +8,10 @@ from collections.abc import Collection
 from cluster.client.api import Client
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import parent_of
 from cluster.compose.dependencies import Condition
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
-from cluster.stack.derived_jobs import parent_of
 from cluster.terminal.output import DrawBars, echo, progress_display
 from cluster.terminal.progress import (
     MONITOR_S,

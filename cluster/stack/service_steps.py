@@ -12,6 +12,7 @@ from functools import partial
 
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import parent_of
 from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange, differences
@@ -19,7 +20,6 @@ from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.release import PEERS_HEADER
 from cluster.model.syntax.text import short_image
 from cluster.stack.decision import Decision
-from cluster.stack.derived_jobs import parent_of
 from cluster.stack.images.resolver import LOGIN_HEADER
 from cluster.stack.images.selection import ImageChoice, ImageRequest, is_version_of
 from cluster.stack.object_steps import ObjectPlanner

@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import image_of
 from cluster.compose.dependencies import Dependencies, Dependency, awaited_jobs
 from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.stack import Stack
 from cluster.stack.progress import ServiceFailedError, StackMonitor
 from cluster.stack.service_writes import NotYetError
-from cluster.stack.specs import image_of
 from cluster.terminal.output import echo
 from cluster.terminal.progress import POLL_PERIOD_S
 

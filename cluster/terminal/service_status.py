@@ -7,8 +7,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import is_job_spec, purpose_of_spec
 from cluster.model.label_names import SCHEDULE_LABEL
-from cluster.model.stack.purpose import Purpose, purpose_of
+from cluster.model.stack.purpose import Purpose
 from cluster.model.syntax.text import printable
 
 FAILED = ("failed", "rejected")
@@ -158,22 +159,12 @@ def awaits_storage(task: JsonObject) -> bool:
 
 def is_job(service: JsonObject) -> bool:
     """Return whether a service is a replicated or global job."""
-    return bool({"ReplicatedJob", "GlobalJob"} & service.fields("Spec.Mode").keys())
+    return is_job_spec(service.at("Spec"))
 
 
 def is_scheduled(service: JsonObject) -> bool:
     """Return whether a service is a job that runs only when it is due, or on request."""
     return SCHEDULE_LABEL in service.fields("Spec.Labels")
-
-
-def purpose_of_spec(spec: JsonObject) -> Purpose:
-    """Return whether a service spec in Docker's JSON is that of a server or of a one-off task."""
-    return purpose_of(
-        spec.fields("Labels"),
-        spec.text("TaskTemplate.RestartPolicy.Condition"),
-        is_job=is_job(JsonObject({"Spec": spec.raw()})),
-        has_ports=bool(spec.items("EndpointSpec.Ports")),
-    )
 
 
 def is_one_off(service: JsonObject) -> bool:

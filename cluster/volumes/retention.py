@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.model.label_names import SCHEDULE_LABEL, STACK_LABEL
-from cluster.model.labels import JOB_OF_LABEL
+from cluster.model.label_names import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.stack.image_volumes import (
     SERVICE_LABEL,
     SLOT_LABEL,

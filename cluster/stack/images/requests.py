@@ -19,6 +19,7 @@ from enum import StrEnum
 
 from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import bound_service, image_of, parent_of
 from cluster.compose.dependencies import Condition
 from cluster.compose.fields import IMAGE_LABEL, MOUNTS, Json
 from cluster.compose.service import PullPolicy, pull_policy
@@ -27,7 +28,6 @@ from cluster.images.reference import parse_reference
 from cluster.model.errors import ClusterError
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.volume import has_own_data
-from cluster.stack.derived_jobs import parent_of
 from cluster.stack.images.selection import (
     BuiltImages,
     ImageRequest,
@@ -35,7 +35,6 @@ from cluster.stack.images.selection import (
     is_tag,
     is_version_of,
 )
-from cluster.stack.specs import bound_service, image_of
 
 _STORAGE_LABELS = (NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL)
 

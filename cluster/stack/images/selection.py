@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 from http import HTTPStatus
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import CONTAINER
 from cluster.compose.fields import Json
 from cluster.images.reference import is_image_id, parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
-from cluster.stack.specs import CONTAINER
 
 Headers = Mapping[str, str]
 _PLACEMENT = "TaskTemplate.Placement"

@@ -19,14 +19,7 @@ from http import HTTPStatus
 from cluster.client.api import Client, Query
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
-from cluster.compose.fields import SOURCE_LABEL
-from cluster.model.label_names import STACK_LABEL
-from cluster.model.local_image import digest_of
-from cluster.model.stack.purpose import Purpose
-from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
-from cluster.stack.derived_jobs import parent_of
-from cluster.stack.lock import UNKNOWN_START, check_not_overtaken, start_labels
-from cluster.stack.releases.release import (
+from cluster.client.release import (
     RELEASES_MAX,
     Release,
     Result,
@@ -34,9 +27,15 @@ from cluster.stack.releases.release import (
     config_ids,
     expired,
 )
+from cluster.client.specs import image_of, parent_of, purpose_of_spec
+from cluster.compose.fields import SOURCE_LABEL
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.local_image import digest_of
+from cluster.model.stack.purpose import Purpose
+from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
+from cluster.stack.lock import UNKNOWN_START, check_not_overtaken, start_labels
 from cluster.stack.releases.stop_order import DependsOn, depends_on_labels
-from cluster.stack.specs import image_of
-from cluster.terminal.service_status import is_job, purpose_of_spec
+from cluster.terminal.service_status import is_job
 from cluster.terminal.service_watch import STOPPED_UPDATES, past_events
 
 FORMAT = "1"

@@ -10,14 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from cluster.client.errors import CliError
+from cluster.client.release import Result
+from cluster.client.specs import CONTAINER, image_of
 from cluster.model.syntax.text import short_image
 from cluster.stack.inputs import Inputs
 from cluster.stack.plan import Plan
 from cluster.stack.progress import ServiceFailedError
 from cluster.stack.releases.history import History
-from cluster.stack.releases.release import Result
 from cluster.stack.releases.rollback import perform_reverts, plan_reverts
-from cluster.stack.specs import CONTAINER, image_of
 from cluster.terminal.output import echo
 
 GIT_TIMEOUT_S = 10.0

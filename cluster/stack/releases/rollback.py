@@ -15,6 +15,8 @@ import click
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
+from cluster.client.release import Release, Specs, default_target, risks
+from cluster.client.specs import CONTAINER, image_of
 from cluster.compose.plan import StackAction, StackChange, differences, render
 from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
@@ -22,8 +24,6 @@ from cluster.model.stack.release import PEERS_HEADER
 from cluster.stack.images.resolver import NODE_TIMEOUT_S, login_header
 from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.history import History
-from cluster.stack.releases.release import Release, Specs, default_target, risks
-from cluster.stack.specs import CONTAINER, image_of
 from cluster.terminal.output import echo
 
 _MISSING = "failed to roll back {name}: missing {missing}. Nothing was rolled back."

@@ -17,10 +17,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import bound_service
 from cluster.compose.fields import MOUNTS
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
-from cluster.stack.specs import bound_service
 
 _SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
 

@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from posixpath import normpath
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import CONTAINER, is_job_spec
 from cluster.compose.fields import MOUNTS, Json
 from cluster.compose.stack import Stack
 from cluster.compose.tree import YamlNode
@@ -29,8 +30,6 @@ from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
 from cluster.model.templates import is_template
-from cluster.stack.derived_jobs import is_job_spec
-from cluster.stack.specs import CONTAINER
 from cluster.stack.storage.shipping import hashed_name
 
 _SLOT = "{{.Task.Slot}}"

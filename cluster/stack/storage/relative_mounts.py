@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import bound_service
 from cluster.compose.build import read_build
 from cluster.compose.fields import Json, non_empty
 from cluster.compose.file_modes import FileModes, apply_file_modes
@@ -30,7 +31,6 @@ from cluster.compose.tree import ComposeError, Problems, YamlNode
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, numeric_owner
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL
-from cluster.stack.specs import bound_service
 from cluster.stack.storage.image_volumes import is_image_volume
 from cluster.stack.storage.shared_volumes import share_directories
 from cluster.stack.storage.shipping import LocalSource, Shipper, container_of, hashed_name, is_below

@@ -10,9 +10,9 @@ import re
 from collections.abc import Sequence
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import bound_service
 from cluster.compose.fields import MOUNTS
 from cluster.compose.stack import Stack
-from cluster.stack.specs import bound_service
 from cluster.stack.storage.relative_mounts import Deployed
 
 _LEVEL = "Description.Engine.ProtocolLevel"

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import is_job_spec
 from cluster.compose.fields import MOUNTS, Json
 from cluster.model.labels import (
     NEAR_VOLUMES_LABEL,
@@ -18,7 +19,6 @@ from cluster.model.labels import (
     SHARED_VOLUMES_LABEL,
 )
 from cluster.model.volume import is_node_directory
-from cluster.stack.derived_jobs import is_job_spec
 
 _IMAGE = "TaskTemplate.ContainerSpec.Image"
 _PLACEMENT = "TaskTemplate.Placement"

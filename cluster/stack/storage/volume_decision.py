@@ -15,11 +15,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import bound_service
 from cluster.compose.fields import Json, service_name
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.volume import RESTORED
-from cluster.stack.specs import bound_service
 from cluster.stack.storage.hidden_volumes import refusal
 from cluster.stack.storage.image_volumes import ServiceVolumes
 from cluster.stack.storage.relative_mounts import Deployed

@@ -14,6 +14,7 @@ from cluster.agent.state_file import StateFile
 from cluster.ca.tokens import format_token, parse_token_untrusted
 from cluster.client import contexts
 from cluster.client.json_object import JsonObject
+from cluster.client.release import Result
 from cluster.images import catalog as image_catalog
 from cluster.images.reference import parse_reference
 from cluster.model.node import Role
@@ -22,7 +23,6 @@ from cluster.node.storage.backup import open_untrusted
 from cluster.node.storage.keystore import KeyStore
 from cluster.runtime.logs import LogReader
 from cluster.stack.releases.history import History
-from cluster.stack.releases.release import Result
 from cluster.state.codec import decode_snapshot
 from cluster.volumes.catalog import Catalog
 from tests.formats import RECORDS, SAMPLES_FILE, recorded_versions

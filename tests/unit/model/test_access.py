@@ -15,8 +15,8 @@ from cluster.model.access import access_policy, may_call, service_names
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.label_names import STACK_LABEL
-from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, JOB_OF_LABEL, read_settings
+from cluster.model.label_names import JOB_OF_LABEL, STACK_LABEL
+from cluster.model.labels import ALLOW_LABEL, ANTI_SPOOFING_LABEL, read_settings
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Severity
 from cluster.model.service import (

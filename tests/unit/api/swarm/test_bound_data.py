@@ -12,7 +12,8 @@ from cluster.api.swarm.volume_bindings import release_changes
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.labels import JOB_OF_LABEL, NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, read_settings
+from cluster.model.label_names import JOB_OF_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, read_settings
 from cluster.model.service import Placement, Service, ServiceMode, ServiceSpec, TaskSpec
 from cluster.model.task import TaskState, TaskStatus
 from cluster.model.volume import CURRENT_COPIES, VolumeMove

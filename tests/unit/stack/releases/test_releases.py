@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
+from cluster.client.release import RELEASES_MAX, Release, Result, expired
 from cluster.images.store import ImageStore
 from cluster.model.service import Service, ServiceSpec, UpdateState, UpdateStatus
 from cluster.model.task import TaskState, TaskStatus
@@ -24,7 +25,6 @@ from cluster.model.volume import RESTORED, VolumeBinding
 from cluster.stack import progress
 from cluster.stack.releases import rollback
 from cluster.stack.releases.history import History
-from cluster.stack.releases.release import RELEASES_MAX, Release, Result, expired
 from cluster.state.changes import (
     Change,
     PutService,

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import CONTAINER, is_job_spec, purpose_of_spec
 from cluster.compose.fields import Json
 from cluster.compose.plan import differences
 from cluster.model.label_names import SCHEDULE_LABEL
@@ -25,9 +26,6 @@ from cluster.model.labels import (
     SHARED_VOLUMES_LABEL,
 )
 from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
-from cluster.stack.derived_jobs import is_job_spec
-from cluster.stack.specs import CONTAINER
-from cluster.terminal.service_status import purpose_of_spec
 
 RELEASES_MAX = 5
 """Number of releases that are kept for each stack."""
