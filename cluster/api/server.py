@@ -96,6 +96,7 @@ from cluster.api.swarm import (
     nodes,
     rebalance,
     registries,
+    releases,
     secrets_configs,
     services,
     stack_trial,
@@ -133,7 +134,7 @@ ROUTE_MODULES = (
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
-    volume_restores, shutdown, jobs, stack_trial, flows, unsupported, node_proxy,
+    volume_restores, shutdown, jobs, stack_trial, releases, flows, unsupported, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _IMAGE_MODULES = (images, image_transfers)

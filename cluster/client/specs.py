@@ -7,6 +7,9 @@ from cluster.model.label_names import JOB_OF_LABEL
 from cluster.model.stack.purpose import Purpose, purpose_of
 
 CONTAINER = "TaskTemplate.ContainerSpec"
+PAUSED_UPDATES = ("paused", "rollback_paused")
+STOPPED_UPDATES = (*PAUSED_UPDATES, "rollback_started", "rollback_completed")
+"""The values of `UpdateStatus.State` in which an update has not taken effect."""
 
 
 def image_of(spec: JsonObject) -> str:

@@ -35,6 +35,7 @@ from cluster.stack.observations import Observations
 from cluster.stack.observer import observe
 from cluster.stack.plan import Plan, try_decision
 from cluster.stack.progress import wait_until_up
+from cluster.stack.releases.checkout import confirm_commit, read_commit
 from cluster.stack.releases.history import History
 from cluster.stack.releases.recording import check_history, recording
 from cluster.stack.report import StackMessages, compose_errors
@@ -51,13 +52,14 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
     # The Raft index is read first, so that a slow command cannot undo one that started after it.
     start = UNKNOWN_START if options.is_dry_run else read_start(client)
     project, stack = load_stack(options)
+    commit = "" if options.is_dry_run else read_commit(project.directory)
     messages = StackMessages(quiet=options.quiet)
     lock = nullcontext(client) if options.is_dry_run else locked(client, stack.name, start)
     # `daemon` is `client`, except that its requests fail once the lock is lost.
     with lock as daemon, compose_errors():
         _check_has_services(stack, options)
         builds, built = _prepare_builds(daemon, project, stack, options)
-        inputs = Inputs(project, stack, options, built)
+        inputs = Inputs(project, stack, options, built, commit)
 
         observed = observe(daemon, inputs)
         plan = _decide_and_try(daemon, inputs, observed, messages)
@@ -69,7 +71,8 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
 
         if builds:
             digests = builds.run(quiet=options.quiet)
-            inputs = replace(inputs, built=replace(built, digests=digests))
+            commit = confirm_commit(project.directory, commit)
+            inputs = replace(inputs, built=replace(built, digests=digests), commit=commit)
             # A build takes minutes, so the cluster may have changed too.
             observed = observe(daemon, inputs, earlier=observed)
             plan = _decide_and_try(daemon, inputs, observed, messages)

@@ -42,3 +42,5 @@ class Inputs:
     """The translation of `project`. Its images are still tags, and its paths are the client's."""
     options: DeployOptions
     built: BuiltImages
+    commit: str = ""
+    """The Git commit of the project's files (`cluster.stack.releases.checkout`)."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from cluster.client.json_object import JsonObject
+from cluster.client.specs import PAUSED_UPDATES, STOPPED_UPDATES
 from cluster.model.stack.compose_defaults import START_PERIOD_S, has_compose_defaults
 from cluster.model.stack.purpose import FINAL_CONDITIONS
 from cluster.model.thresholds import CHANGE_TIMEOUT_S, DEPENDENCY_WAIT_S, FAILURES_MAX, RECENT_S
@@ -30,8 +31,6 @@ from cluster.terminal.service_status import (
 )
 
 _RUNNING_UPDATES = ("updating", "rollback_started")
-_PAUSED_UPDATES = ("paused", "rollback_paused")
-STOPPED_UPDATES = (*_PAUSED_UPDATES, "rollback_started", "rollback_completed")
 _ENDED = (*FAILED, "complete")
 
 StatusAges = Mapping[tuple[str, str], float]
@@ -75,7 +74,7 @@ class ServiceWatch:
 
     def __init__(self, past: Collection[str], *, is_rollback: bool = False) -> None:
         self._past = past
-        self._stopped_states = _PAUSED_UPDATES if is_rollback else STOPPED_UPDATES
+        self._stopped_states = PAUSED_UPDATES if is_rollback else STOPPED_UPDATES
         self.service = JsonObject(None)
         self.tasks: list[JsonObject] = []
         self.status = ServiceProgress(0, 0, {})

@@ -207,6 +207,8 @@ _ROUTES = {
         "Warnings", Flows=_tree("Port Verdict Connections LastUsedAt", "Source Destination"),
         Suggestions=_tree("Service Stack IsScheduled Allow Egress ObservedSeconds Warnings"),
     ),
+    "/hivewire/stacks/{name}/releases":
+        _tree("Number CreatedAt User Commit Result RolledBack Current Images"),
     "/hivewire/doctor": _tree("Node Check Severity Text"),
     "/services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /hivewire/services/{id}/access-log "
     "/hivewire/stacks/{name}/logs "

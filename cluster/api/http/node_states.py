@@ -63,7 +63,8 @@ CLUSTER = Rule(
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores /hivewire/volume-hostnames "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
-        "GET": "/hivewire/stacks/*/logs /hivewire/flows /hivewire/ui/flows",
+        "GET": "/hivewire/stacks/*/logs /hivewire/stacks/*/releases /hivewire/flows "
+        "/hivewire/ui/flows",
         "DELETE": "/networks/{id}",
     },
     _MANAGERS,

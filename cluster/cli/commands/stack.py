@@ -180,26 +180,25 @@ def _connect_while_importing(module: str) -> None:
 @format_option
 def history(*, name: str, style: str) -> None:
     """List the last five releases of a stack."""
-    from cluster.stack.releases.history import History  # noqa: PLC0415
+    from cluster.stack.releases.history import list_releases  # noqa: PLC0415
 
-    found = History(client(), name)
-    if not found.releases:
+    rows = [_release_row(it) for it in list_releases(client(), name)]
+    if not rows:
         raise CliError(f"stack {name} has no releases: `hivewire stack deploy` records them")
-    rows: list[dict[str, str]] = []
-    for release in found.releases:
-        current = " (current)" if release is found.current else ""
-        rolled_back = ", rolled back" if release.is_rolled_back else ""
-        rows.append(
-            {
-                "Release": f"{release.number}{current}",
-                **time_fields("Created", release.config.text("CreatedAt")),
-                "User": release.user,
-                "Commit": release.commit,
-                "Result": f"{release.result}{rolled_back}",
-                "Images": ", ".join(map(image_name, release.images)),
-            }
-        )
     show(Table({column: column.upper() for column in _RELEASE_COLUMNS}, rows), style)
+
+
+def _release_row(release: JsonObject) -> dict[str, str]:
+    current = " (current)" if release.flag("Current") else ""
+    rolled_back = ", rolled back" if release.flag("RolledBack") else ""
+    return {
+        "Release": f"{release.number('Number')}{current}",
+        **time_fields("Created", release.text("CreatedAt")),
+        "User": release.text("User"),
+        "Commit": release.text("Commit"),
+        "Result": release.text("Result") + rolled_back,
+        "Images": ", ".join(map(image_name, release.texts("Images"))),
+    }
 
 
 @stack.command()

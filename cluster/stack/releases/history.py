@@ -1,7 +1,5 @@
 """Stores the releases of a stack in configs, one for each release.
 
-The data of such a config is gzip-compressed JSON. It has environment values, but only admins can
-read it, and no worker receives it. The labels, which read-only users see, have no such values.
 Names of configs are unique, so concurrent clients cannot give two releases the same number.
 """
 
@@ -9,42 +7,42 @@ from __future__ import annotations
 
 import gzip
 import json
-import zlib
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from http import HTTPStatus
 
-from cluster.client.api import Client, Query
+from cluster.client.api import Client, Query, segment
 from cluster.client.errors import ApiError, CliError
-from cluster.client.json_object import JsonObject, decode
+from cluster.client.json_object import JsonObject
 from cluster.client.release import (
     RELEASES_MAX,
     Release,
     Result,
-    StackState,
     config_ids,
     expired,
 )
-from cluster.client.specs import image_of, parent_of, purpose_of_spec
+from cluster.client.release_configs import (
+    FORMAT,
+    FORMAT_LABEL,
+    format_of,
+    outcome_labels,
+    own_services,
+    read_releases,
+    stack_state,
+    summary,
+)
+from cluster.client.specs import image_of
 from cluster.compose.fields import SOURCE_LABEL
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.local_image import digest_of
-from cluster.model.stack.purpose import Purpose
 from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL
 from cluster.stack.lock import UNKNOWN_START, check_not_overtaken, start_labels
 from cluster.stack.releases.stop_order import DependsOn, depends_on_labels
-from cluster.terminal.service_status import is_job
-from cluster.terminal.service_watch import STOPPED_UPDATES, past_events
+from cluster.terminal.service_watch import past_events
 
-FORMAT = "1"
-"""Version of a release's config. Increment it for anything that an older client must not ignore."""
 NUMBERS_TRIED_MAX = 10
 """Limit on the numbers that a client tries for a release while other clients take them first."""
-_FORMAT_LABEL = f"{RELEASE_LABEL}.format"
-_RESULT_LABEL = f"{RELEASE_LABEL}.result"
-_ROLLED_BACK_LABEL = f"{RELEASE_LABEL}.rolled-back"
 
 
 class History:
@@ -72,36 +70,15 @@ class History:
             ("/configs", self._query(RELEASE_LABEL)),
         )
         members, tasks, configs = (it.items() for it in lists)
-        services = [it for it in members if not parent_of(it.at("Spec"))]
-        self.services = {it.text("Spec.Name"): it for it in services}
+        self.services = own_services(members)
         self.past = past_events(tasks, members)
         done = {it.text("ServiceID") for it in tasks if it.text("Status.State") == "complete"}
-        finished = frozenset(
-            name
-            for name, service in self.services.items()
-            if service.text("ID") in done
-            and purpose_of_spec(service.at("Spec")) is not Purpose.SERVER
-            and not is_job(service)
-        )
-        self.state = StackState(
-            {name: it.at("Spec") for name, it in self.services.items()}, finished
-        )
-        self.releases = _releases(configs)
-        if self._has_failed_unobserved():
-            self.releases[-1] = replace(self.releases[-1], result=Result.FAILED)
+        self.state = stack_state(self.services.values(), done)
+        self.releases = read_releases(_readable(configs), self.services.values())
         self.current = self.state.current(self.releases)
 
     def _query(self, *labels: str) -> Query:
         return {"filters": {"label": [f"{STACK_LABEL}={self.stack}", *labels]}}
-
-    def _has_failed_unobserved(self) -> bool:
-        """Return whether the last deployment was detached, and an update of it has stopped."""
-        since = max((it.config.text("CreatedAt") for it in self.releases[:-1]), default="")
-        return any(it.result is Result.DETACHED for it in self.releases[-1:]) and any(
-            service.text("UpdateStatus.State") in STOPPED_UPDATES
-            and service.text("UpdatedAt") > since
-            for service in self.services.values()
-        )
 
     def check_order(self, start: int) -> None:
         """Raise `CliError` if a command that began after `start` has deployed or rolled back."""
@@ -124,13 +101,13 @@ class History:
         data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
         keeps = config_ids(*specs.values()) | {digest_of(image_of(it)) for it in specs.values()}
         labels = {STACK_LABEL: self.stack, RELEASE_KEEPS_LABEL: " ".join(sorted(keeps)).strip()}
-        labels |= _outcome_labels(result, is_rolled_back=is_rolled_back)
+        labels |= outcome_labels(result, is_rolled_back=is_rolled_back)
         labels |= start_labels(start) | depends_on_labels(depends_on)
         first = self.releases[-1].number + 1 if self.releases else 1
         for number in range(first, first + NUMBERS_TRIED_MAX):
             body = {
                 "Name": f"{self.stack}.release.{number}",
-                "Labels": {**labels, RELEASE_LABEL: str(number), _FORMAT_LABEL: FORMAT},
+                "Labels": {**labels, RELEASE_LABEL: str(number), FORMAT_LABEL: FORMAT},
                 "Data": b64encode(gzip.compress(data.encode())).decode(),
             }
             try:
@@ -152,7 +129,7 @@ class History:
         """
         config = release.config
         old = release.config.fields("Spec.Labels")
-        labels = old | _outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
+        labels = old | outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
         labels |= start_labels(start) | depends_on_labels(depends_on)
         if labels != old:
             query = {"version": str(config.number("Version.Index"))}
@@ -172,7 +149,7 @@ class History:
             ("/services", self._query()),
             ("/configs", self._query(SOURCE_LABEL)),
         )
-        releases = _releases(configs.items())
+        releases = read_releases(_readable(configs.items()))
         gone = expired(releases)
         specs = [spec for it in releases if it not in gone for spec in it.specs.values()]
         specs += (it.at(key) for it in services.items() for key in ("Spec", "PreviousSpec"))
@@ -184,35 +161,23 @@ class History:
                     self.daemon.delete(f"/configs/{config.text('ID')}")
 
 
-def _outcome_labels(result: Result, *, is_rolled_back: bool) -> dict[str, str]:
-    return {_RESULT_LABEL: result, _ROLLED_BACK_LABEL: json.dumps(is_rolled_back)}
+def list_releases(daemon: Client, stack: str) -> list[JsonObject]:
+    """Return the `summary` of each release of a stack, oldest first. Any user may read them."""
+    if (listed := daemon.find(f"/hivewire/stacks/{segment(stack)}/releases")) is not None:
+        return listed.items()
+    history = History(daemon, stack)  # COMPAT(0.5): its managers lack the route
+    return [JsonObject(summary(it, history.current)) for it in history.releases]
 
 
-def _releases(configs: list[JsonObject]) -> list[Release]:
-    return sorted(filter(None, map(_release, configs)), key=lambda it: it.number)
-
-
-def _release(config: JsonObject) -> Release | None:
-    """Parse a config, or return None if it is not a valid release."""
-    if not config.text("Spec.Data"):
-        raise CliError("failed to read the stack's releases: they require the admin role")
-    labels = config.fields("Spec.Labels")
-    # If such a release were skipped, `prune` would delete the configs that it needs.
-    if (version := labels.get(_FORMAT_LABEL, FORMAT)) != FORMAT:
-        raise CliError(
-            f"failed to read {config.text('Spec.Name')}: it has format version {version!r}, "
-            f"expected {FORMAT!r}. Upgrade the client"
-        )
-    with suppress(ValueError, OSError, EOFError, zlib.error):
-        content = decode(gzip.decompress(b64decode(config.text("Spec.Data"))))
-        return Release(
-            int(str(labels[RELEASE_LABEL])),
-            Result(str(labels.get(_RESULT_LABEL))),
-            labels.get(_ROLLED_BACK_LABEL) == "true",
-            content.texts("Images"),
-            {name: JsonObject(spec) for name, spec in content.fields("Specs").items()},
-            content.text("User"),
-            content.text("Commit"),
-            config,
-        )
-    return None
+def _readable(configs: list[JsonObject]) -> list[JsonObject]:
+    """Return the configs of releases, or raise `CliError` if this client cannot read one."""
+    for config in configs:
+        if not config.text("Spec.Data"):
+            raise CliError("failed to read the stack's releases: they require the admin role")
+        # If such a release were skipped, `prune` would delete the configs that it needs.
+        if (version := format_of(config)) != FORMAT:
+            raise CliError(
+                f"failed to read {config.text('Spec.Name')}: it has format version {version!r}, "
+                f"expected {FORMAT!r}. Upgrade the client"
+            )
+    return configs

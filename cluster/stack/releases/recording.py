@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import getpass
-import subprocess
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
 
 from cluster.client.errors import CliError
 from cluster.client.release import Result
@@ -20,7 +18,6 @@ from cluster.stack.releases.history import History
 from cluster.stack.releases.rollback import perform_reverts, plan_reverts
 from cluster.terminal.output import echo
 
-GIT_TIMEOUT_S = 10.0
 _MOVE_TAG = (
     "Deploy without --no-build, or move the tag to another build, as in "
     "`hivewire image tag {running} {tag}`"
@@ -103,12 +100,11 @@ def _record(
     last = before.releases[-1] if before.releases else None
     depends_on = inputs.stack.dependencies
     if plan.has_changes() or last is None:
-        commit = _commit(Path(inputs.project.directory))
         after.add(
             result,
             images,
             _user(),
-            commit,
+            inputs.commit,
             is_rolled_back=is_rolled_back,
             start=start,
             depends_on=depends_on,
@@ -157,14 +153,4 @@ def _roll_back(before: History, updated: set[str], failed: frozenset[str], *, qu
 def _user() -> str:
     with suppress(KeyError, OSError):  # a container's user may have no name
         return getpass.getuser()
-    return ""
-
-
-def _commit(directory: Path) -> str:
-    """Return a directory's Git commit, such as `1a2b3c4`, if it has one."""
-    # A command that reads the index or an object would run programs that the project configures.
-    command = ["git", "-C", str(directory), "rev-parse", "--short", "HEAD"]
-    with suppress(OSError, subprocess.SubprocessError):
-        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, timeout=GIT_TIMEOUT_S)
-        return output.decode().strip()
     return ""

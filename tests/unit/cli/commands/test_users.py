@@ -33,6 +33,7 @@ from cluster.model.node import Role
 from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task
+from cluster.stack.releases.history import list_releases
 from cluster.state.changes import PutCluster, PutNode, PutTask
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.fakes.consensus import LocalConsensus
@@ -160,6 +161,17 @@ async def test_read_only_user_is_denied_other_routes_despite_role_header(site: S
     for method, path in calls:
         if "{version}" not in path and (method not in ("GET", "HEAD") or path not in allowed):
             assert await asyncio.to_thread(attempt, method, re.sub(r"{\w+}", "x", path)) == 403
+
+
+async def test_read_only_user_sees_the_current_release_but_not_its_specs(site: Site) -> None:
+    file = site.home / "compose.yaml"
+    for version in (1, 2):
+        file.write_text(f"services: {{web: {{image: host, command: run hunter{version}}}}}")
+        await site.shell.run("stack", "deploy", "--detach", "-c", str(file), "shop")
+    seen = await asyncio.to_thread(list_releases, site.client("rob"), "shop")
+    assert [(it.number("Number"), it.flag("Current")) for it in seen] == [(1, False), (2, True)]
+    assert "Commit" in seen[1].fields()
+    assert "hunter" not in str([it.raw() for it in seen])
 
 
 async def test_user_removal_closes_open_connections(site: Site) -> None:

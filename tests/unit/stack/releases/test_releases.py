@@ -149,11 +149,25 @@ async def test_history_names_the_user_and_the_commit(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("LOGNAME", "ana")
-    script = "git init -q && git -c user.name=a -c user.email=a@b commit -qm a --allow-empty"
+    write("compose.yaml", json.dumps({"services": {"web": app(1)}}))
+    script = "git init -q && git add . && git -c user.name=a -c user.email=a@b commit -qm a"
     command = ["sh", "-c", f"{script} && git rev-parse --short HEAD"]
-    commit = await asyncio.to_thread(subprocess.check_output, command, text=True)
-    await shop.deploy(web=app(1))
-    assert await shop.run("stack history shop --format {{.User}},{{.Commit}}") == f"ana,{commit}"
+    commit = (await asyncio.to_thread(subprocess.check_output, command, text=True)).strip()
+    await shop.run("stack deploy --detach shop")
+    await shop.deploy(web=app(2))
+    listed = await shop.run("stack history shop --format {{.User}},{{.Commit}}")
+    assert listed.split() == [f"ana,{commit}", f"ana,{commit}-dirty"]
+
+
+async def test_history_is_the_same_if_the_manager_cannot_list_releases(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for version in (1, 2):
+        await shop.deploy(web=app(version))
+    await shop.run("stack rollback --detach shop")
+    listed = await shop.history()
+    monkeypatch.setattr(Client, "find", Mock(return_value=None))  # COMPAT(0.5)
+    assert await shop.history() == listed == ["1 (current) detached", "2 detached, rolled back"]
 
 
 async def test_failed_deployments_do_not_displace_the_rollback_target(shop: Shop) -> None:
