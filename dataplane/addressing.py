@@ -9,7 +9,6 @@ published-port traffic between nodes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 PORT_MAX = 65_535
@@ -26,23 +25,11 @@ Connections to published ports get a firewall mark with the number of the node t
 The mark has 12 bits for that number.
 """
 GATEWAY_POOL = IPv4Network("100.64.0.0/12")
-"""Default address range for the interfaces that connect tasks to their host.
+"""The gateway pool of a cluster whose state names none, so it must never change.
 
-Each node gets one /24 of it. The range is part of the carrier-grade NAT space (RFC 6598).
+It was the default of `swarm init` until 0.5.0. New clusters record their pool.
 """
 GATEWAY_POOL_PREFIX_LENGTH = 12
-GATEWAY_POOLS = (
-    GATEWAY_POOL,
-    IPv4Network("10.224.0.0/12"),
-    IPv4Network("10.208.0.0/12"),
-    IPv4Network("172.16.0.0/12"),
-    IPv4Network("240.0.0.0/12"),
-)
-"""Candidate address ranges for the interfaces that connect tasks to their host.
-
-A new cluster tries them in order, to find one that its host does not already use. The last is
-reserved address space, which no host should use.
-"""
 SHARED_SPACE = IPv4Network("100.64.0.0/10")
 """The shared address space for carrier-grade NAT (RFC 6598)."""
 INGRESS_VNI = 4096
@@ -65,20 +52,6 @@ node's data-path address.
 def address_order(address: Address) -> tuple[int, int]:
     """Return a sort key for addresses of both families, which cannot be compared directly."""
     return address.version, int(address)
-
-
-def conflicting_network(pool: IPv4Network, in_use: Iterable[IPv4Network]) -> IPv4Network | None:
-    """Return a network in `in_use` that overlaps the address range `pool`, or None if none does.
-
-    Any network inside 100.64.0.0/10 is treated as occupying that entire range. Software that uses
-    the range, such as Tailscale or carrier-grade NAT, drops all packets from it that arrive on
-    other interfaces.
-    """
-    for network in in_use:
-        whole = SHARED_SPACE if network.overlaps(SHARED_SPACE) else network
-        if pool.overlaps(whole) or pool.overlaps(network):
-            return network
-    return None
 
 
 def gateway_subnet(index: int, pool: IPv4Network) -> IPv4Network:

@@ -15,6 +15,7 @@ from ipaddress import IPv4Network, IPv6Address, ip_address
 from cluster.ca.authority import CertificateAuthority, authority_of, node_id_of_request_untrusted
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.floating import check_not_floating
+from cluster.control.ipam.overlaps import overlaps
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest, JoinResponse
 from cluster.dispatch.snapshot_view import cluster_info, managers_in
@@ -42,7 +43,7 @@ from cluster.state.changes import ABSENT, DescribeNode, PutNode
 from cluster.state.snapshot import Snapshot, has_ipv6_nodes
 from cluster.store.committer import Decision, Transact
 from cluster.store.replica import Replica
-from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, conflicting_network
+from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, gateway_subnet
 from gossip.connections import source_network
 from gossip.timers import TokenBuckets
 
@@ -113,23 +114,29 @@ def storable_description(sent: Registration, seen_address: str, level: int) -> N
     return without_newer_fields(description, level)
 
 
-def check_networks(pool: str, in_use: Iterable[str]) -> None:
-    """Check that a host's own networks do not overlap the cluster's gateway address pool.
+def check_networks(pool: str, joining: Node, members: Iterable[Node]) -> None:
+    """Check that a joining host's own networks do not overlap the gateway subnet of any node.
 
-    Tasks get their addresses for egress and published ports from that pool.
+    The host may use the rest of the pool. If a later node gets a subnet there, that is the problem
+    `gateway-overlap`.
 
     Args:
         pool: The gateway address pool, in CIDR notation.
-        in_use: The host's networks, in CIDR notation.
+        joining: The new node.
+        members: The other nodes.
 
     Raises:
-        FailedPreconditionError: If a network overlaps the pool.
+        FailedPreconditionError: If a network overlaps a gateway subnet.
     """
-    if other := conflicting_network(IPv4Network(pool), map(IPv4Network, in_use)):
+    indexes = {it.index for it in (joining, *members) if it.index}
+    subnets = [str(gateway_subnet(index, IPv4Network(pool))) for index in indexes]
+    if found := next(overlaps([joining], subnets), None):
+        _, network, subnet = found
         raise FailedPreconditionError(
-            f"host network {other} overlaps the cluster's gateway address pool {pool}: create "
-            "the cluster with `hivewire swarm init --gateway-addr-pool` and a "
-            f"/{GATEWAY_POOL_PREFIX_LENGTH} range that no host uses"
+            f"host network {network} overlaps {subnet}, a node's part of the cluster's gateway "
+            f"address pool {pool}: move that network to another range, or create the cluster with "
+            f"`hivewire swarm init --gateway-addr-pool` and a /{GATEWAY_POOL_PREFIX_LENGTH} range "
+            "that no host uses"
         )
 
 
@@ -359,7 +366,6 @@ def _decide_join(
     """Check a join, and return its changes and its node. See `Admission.join` for the errors."""
     cluster = _require_cluster(snapshot)
     role = authority_of(cluster).role_of_token_untrusted(request.token)
-    check_networks(cluster.gateway_pool, request.registration.description.networks)
     check_not_floating(cluster, request.registration.address or seen_address)
     check_ingress(snapshot, request.registration.description.features)
     check_addresses(snapshot, request.registration, seen_address)
@@ -369,6 +375,7 @@ def _decide_join(
             raise ConflictError(f"node {node_id} has already joined as a {known.spec.role}")
         return [], known
     node = new_node(snapshot, request, node=node_id, role=role, seen_address=seen_address, now=now)
+    check_networks(cluster.gateway_pool, node, snapshot.nodes.values())
     return [PutNode(node, expect=ABSENT)], node
 
 

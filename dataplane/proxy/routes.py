@@ -177,7 +177,7 @@ class TproxyConfig:
         """Return whether an address has the form of a node's address on the ingress network.
 
         Outside hosts can have such an address too, because carrier-grade NAT and Tailscale use the
-        range of the default pool. Only nodes can connect to `tunnel_address`, however.
+        range of older clusters' pools. Only nodes can connect to `tunnel_address`, however.
         """
         return ":" not in client and is_ingress_address(IPv4Address(client), self.pool)
 

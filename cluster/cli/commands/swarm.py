@@ -161,7 +161,7 @@ def swarm() -> None:
     metavar="CIDR",
     help=(
         "Address range (a /12) for the per-node subnets that connect tasks to external networks, "
-        "like Docker's docker_gwbridge. Defaults to 100.64.0.0/12, or to another range if this "
+        "like Docker's docker_gwbridge. Defaults to 240.0.0.0/12, or to another range if this "
         "host already uses that one."
     ),
 )

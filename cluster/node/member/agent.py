@@ -404,11 +404,6 @@ class Agent:
         seen = {it.node_id for it in self.peer.members()}
         return frozenset(node.id for node in self.info.nodes if node.id not in seen)
 
-    @property
-    def gateway_pool(self) -> str:
-        """The CIDR range of the subnets for tasks' outbound traffic, or "" if not known yet."""
-        return self.info.gateway_pool if self.is_started else ""
-
     def stats(self) -> AgentStats:
         """Return the current statistics of the agent's components."""
         return AgentStats(

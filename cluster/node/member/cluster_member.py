@@ -369,13 +369,10 @@ class ClusterMember:
         if self.agent is not None:
             await self.agent.close()
 
-    async def set_address_error(self, reason: str, *, is_cut_off: bool) -> None:
-        """Record or clear a problem with this host's addresses.
+    async def set_address_error(self, reason: str) -> None:
+        """Record why this host's addresses make it unreachable, and close its session.
 
-        Args:
-            reason: Description of the problem, or "" if there is none.
-            is_cut_off: Whether the problem makes this node unreachable. If so, its session is
-                closed.
+        An empty `reason` clears the problem.
         """
         if reason and reason != self.address_error:
             logger.error("invalid network configuration: error=%s", reason)
@@ -383,7 +380,7 @@ class ClusterMember:
             logger.info("network configuration is valid again")
         self.address_error = reason
         if self.agent is not None:
-            await self.agent.set_address_error(reason if is_cut_off else "")
+            await self.agent.set_address_error(reason)
 
     async def _admit_host(self, peers: ManagerClient) -> Host:
         """Wait until this host may run the node, and return its attributes."""

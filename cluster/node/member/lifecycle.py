@@ -24,7 +24,6 @@ from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequ
 from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
 from cluster.ca.errors import CertificateError
-from cluster.dispatch.admission import check_networks
 from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import (
     ClusterError,
@@ -371,9 +370,9 @@ class MembershipLifecycle:
             try:
                 record = addresses.follow(member.record, self._system.addresses())
             except InvalidArgumentError as error:
-                await member.set_address_error(str(error), is_cut_off=True)
+                await member.set_address_error(str(error))
                 continue
-            await member.set_address_error(self._gateway_pool_conflict(member), is_cut_off=False)
+            await member.set_address_error("")
             if record != member.record:
                 logger.warning(
                     "node address changed: address=%s data_address=%s",
@@ -401,16 +400,6 @@ class MembershipLifecycle:
     def _restart_member(self) -> None:
         if not self._is_leaving:  # a new member would start the tasks again
             self._changed.set()
-
-    def _gateway_pool_conflict(self, member: ClusterMember) -> str:
-        """Return an error message if a host network overlaps the gateway pool, or else ""."""
-        pool = "" if member.agent is None else member.agent.gateway_pool
-        try:
-            if pool:
-                check_networks(pool, map(str, self._system.networks()))
-        except FailedPreconditionError as error:
-            return str(error)
-        return ""
 
     async def _wait_until_ready(self, timeout_s: float) -> None:
         try:

@@ -402,6 +402,7 @@ def running_lab(
     disk_bytes: int = DISK_BYTES,
     is_ipv6: bool = False,
     daemon_options: Sequence[str] = (),
+    gateway_pool: str = "",
     prepare: Callable[[Node], None] = lambda _: None,
 ) -> Generator[Lab]:
     """Run a cluster during the block. At its end, print the daemons' logs.
@@ -413,6 +414,7 @@ def running_lab(
         disk_bytes: Size of each node's sparse disk.
         is_ipv6: Give the nodes only IPv6 addresses, and encrypt the cluster.
         daemon_options: Additional arguments for every daemon.
+        gateway_pool: Replaces the default pool of an IPv4 cluster.
         prepare: Called with each node before its first boot.
     """
     with (
@@ -429,6 +431,8 @@ def running_lab(
         first, *others = lab.nodes
         if is_ipv6:
             first.hivewire(f"swarm init --encrypt --advertise-addr {first.address}")
+        elif gateway_pool:
+            first.hivewire(f"swarm init --gateway-addr-pool {gateway_pool}")
         else:
             first.docker(f"swarm init --advertise-addr {first.address}")
         for node in others:

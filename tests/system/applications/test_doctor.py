@@ -37,7 +37,8 @@ input()
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
-    with running_lab(workers=1) as made:
+    """Return a cluster with the pool of 0.5.0, which is inside Tailscale's range."""
+    with running_lab(workers=1, gateway_pool="100.64.0.0/12") as made:
         made["m1"].docker("service create -d --name web --replicas 2 -p 8080:80 nginx")
         made["m1"].wait_running("web", 2)
         yield made

@@ -18,9 +18,9 @@ Observations = dict[str, dict[str, str]]
 _PROJECTS_AT_ONCE = 5
 _FAILED_CHECKS = 5
 """A container that is still checked after this many failures is not stopped: `retries` is 1."""
-_ADDRESS = re.compile(r"\b(?:10|100|172|192\.168)(?:\.\d+){2,3}\b")
-_EGRESS_PREFIX = "100."
-"""hivewire's tasks reach other networks through an interface in 100.64.0.0/10."""
+_ADDRESS = re.compile(r"\b(?:10|172|240|192\.168)(?:\.\d+){2,3}\b")
+_EGRESS_PREFIX = "240."
+"""hivewire's tasks reach other networks through an interface in 240.0.0.0/12."""
 
 
 def observe_all(projects: Sequence[Project], engine: Engine) -> list[Observations]:

@@ -115,13 +115,20 @@ def test_unchanged_registration_causes_no_change() -> None:
     assert change.manager_address == "192.0.2.9:2377"
 
 
-def test_host_network_must_not_overlap_the_gateway_pool() -> None:
-    check_networks("100.64.0.0/12", ["10.0.0.0/8", "172.17.0.0/16"])
-    for taken in ("100.64.1.0/24", "100.101.7.7/32"):  # Tailscale drops other traffic in its range
+def test_host_network_must_not_overlap_a_gateway_subnet() -> None:
+    def join_with(*networks: str) -> None:
+        spec = NodeSpec(role=Role.WORKER)
+        member = Node(NodeId("member"), spec, NodeDescription("member"), index=1)
+        joining = Node(NodeId("new"), spec, NodeDescription("new", networks=networks), index=2)
+        check_networks("100.64.0.0/12", joining, [member])
+
+    join_with("10.0.0.0/8", "172.17.0.0/16")
+    join_with("100.101.7.2/32", "100.70.0.9/32")  # Tailscale's addresses, also inside the pool
+    for taken in ("100.64.1.0/24", "100.64.2.7/32", "100.64.0.0/10"):
         with pytest.raises(
             FailedPreconditionError, match=f"host network {taken} overlaps.*--gateway-addr-pool"
         ):
-            check_networks("100.64.0.0/12", ["10.0.0.0/8", taken])
+            join_with("10.0.0.0/8", taken)
 
 
 def test_rootless_node_requires_an_encrypted_ingress_network() -> None:

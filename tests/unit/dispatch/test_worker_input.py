@@ -259,12 +259,12 @@ def handle(message: object) -> list[c.Change]:
         case m.StatusBatch():
             return [c.ReportStatus(s.task, WORKER, s.status) for s in message.statuses]
         case r.JoinRequest():
-            check_networks(str(GATEWAY_POOL), message.registration.description.networks)
             node = new_node(
                 BASE, message, node=node_id_of_request_untrusted(message.csr),
                 role=authority.role_of_token_untrusted(message.token),
                 seen_address="192.0.2.2", now=START,
             )  # fmt: skip
+            check_networks(str(GATEWAY_POOL), node, BASE.nodes.values())
             assert not node.description.tunnel_key  # it could be another node's
             return [c.PutNode(node)]
         case r.ContainerCall():

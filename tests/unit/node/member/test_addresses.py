@@ -7,10 +7,13 @@ from dataclasses import replace
 from ipaddress import IPv4Network
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cluster.api.backend.membership import InitRequest, JoinRequest
 from cluster.api.backend.node_context import LocalState
+from cluster.model.assignment import ClusterInfo
+from cluster.model.cluster import Cluster
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError
 from cluster.node.linux_host import LinuxHost
 from cluster.node.member import addresses
@@ -18,6 +21,7 @@ from cluster.node.node import Node
 from cluster.node.process.open_files import LIMIT_MIN
 from cluster.node.storage.config import NodeConfig
 from tests.unit.free_port import free_port
+from tests.unit.node.founded import MADE
 from tests.unit.node.member.sample_record import ANYWHERE, RECORD
 
 INTERFACES = {
@@ -79,17 +83,23 @@ def test_advertised_address_is_chosen_only_with_a_single_interface() -> None:
 @pytest.mark.parametrize(
     ("used", "chosen"),
     [
-        ((), "100.64.0.0/12"),
-        (("192.168.0.0/16", "10.0.0.0/24"), "100.64.0.0/12"),
-        (("100.64.1.0/24",), "10.224.0.0/12"),
-        (("100.101.102.103/32",), "10.224.0.0/12"),
-        (("100.64.1.0/24", "10.0.0.0/8"), "172.16.0.0/12"),
-        (("100.64.1.0/24", "10.0.0.0/8", "172.17.0.0/16"), "240.0.0.0/12"),
+        ((), "240.0.0.0/12"),
+        (("192.168.0.0/16", "10.0.0.0/8", "172.17.0.0/16", "100.64.0.0/10"), "240.0.0.0/12"),
+        (("240.0.1.0/24",), "10.224.0.0/12"),
+        (("240.0.1.0/24", "10.224.0.0/16"), "10.208.0.0/12"),
+        (("240.0.1.0/24", "10.0.0.0/8"), "172.16.0.0/12"),
     ],
 )
 def test_default_gateway_pool_avoids_host_networks(used: tuple[str, ...], chosen: str) -> None:
     networks = [IPv4Network(text) for text in used]
     assert addresses.choose_gateway_pool("", ("10.0.0.0/8",), networks) == chosen
+
+
+def test_cluster_whose_state_names_no_pool_keeps_the_earlier_default() -> None:
+    stored = msgspec.to_builtins(MADE.cluster)
+    del stored["gateway_pool"]
+    assert msgspec.convert(stored, Cluster).gateway_pool == "100.64.0.0/12"
+    assert ClusterInfo(MADE.cluster.id).gateway_pool == "100.64.0.0/12"
 
 
 def test_requested_gateway_pool_is_rejected_when_it_overlaps() -> None:

@@ -46,7 +46,7 @@ class FakeMember:
     record: MembershipRecord
     restart: Callable[[], None]
     agent: SimpleNamespace | None = field(
-        default_factory=lambda: SimpleNamespace(gateway_pool="", meet_managers=AsyncMock())
+        default_factory=lambda: SimpleNamespace(meet_managers=AsyncMock())
     )
     manager: object = None
     is_manager: bool = False
@@ -72,8 +72,8 @@ class FakeMember:
     async def close(self) -> None:
         return
 
-    async def set_address_error(self, reason: str, *, is_cut_off: bool) -> None:
-        del reason, is_cut_off
+    async def set_address_error(self, reason: str) -> None:
+        del reason
 
     def save_record(self) -> None:
         self.is_saved = True
