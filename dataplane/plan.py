@@ -32,6 +32,8 @@ WIREGUARD_OVERHEAD_BYTES = 60
 ETHERNET_MTU = 1500
 NAT_LINK_MTU = 1404
 """The MTU that is assumed behind NAT, in bytes. It fits PPPoE, DS-Lite and most mobile links."""
+NAT_KEEPALIVE_S = 25
+"""WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
 IPV6_EXTRA_BYTES = 20
 """Size by which the outermost IP header is larger if the nodes have IPv6 addresses."""
 
@@ -71,6 +73,7 @@ class Underlay:
     pool6: IPv6Network | None = None
     """The IPv6 counterpart of `pool`. It is set only if the cluster has a dual-stack network."""
     is_behind_nat: bool = False
+    """Whether the path to any peer passes this node's NAT router, whose line's MTU is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +99,13 @@ class EncryptedPeer:
     """The IP address at which the other node receives WireGuard traffic (its data-path address)."""
     key: bytes
     """The peer's 32-byte WireGuard public key."""
+    is_across_nat: bool = False
+    """Whether the path passes this node's NAT router, whose mapping only this node can restore."""
+
+    @property
+    def keepalive_s(self) -> int:
+        """WireGuard's persistent keepalive interval, or 0 for none."""
+        return NAT_KEEPALIVE_S if self.is_across_nat else 0
 
 
 @dataclass(frozen=True, slots=True)

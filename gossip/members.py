@@ -36,6 +36,8 @@ class Roaming:
     """The addresses that it had in connections outside gossip."""
     last_host: str = ""
     """The address that this node's previous daemon used, which this one starts with."""
+    fallback_hosts: tuple[str, ...] = ()
+    """The other addresses of its host, which are tried only while the one in use is silent."""
 
 
 @dataclass(frozen=True, slots=True)

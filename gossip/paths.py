@@ -1,9 +1,10 @@
 """Chooses, for each member, the address at which it answers (pure).
 
 The candidates are, best first: the member's LAN addresses, its advertised address, the addresses at
-which others have seen it, and the latest source of its packets. A candidate is challenged with a
-Ping whose random sequence number goes nowhere else. The Ack proves that packets to that address
-reach the member. A member whose only candidate is its advertised address is not challenged.
+which others have seen it, its host's other addresses, and the latest source of its packets. A
+candidate is challenged with a Ping whose random sequence number goes nowhere else. The Ack proves
+that packets to that address reach the member. A member whose only candidate is its advertised
+address is not challenged, and one that also has fallback addresses only until it answers there.
 
 Invariants:
     Only the answer to a recent challenge moves a member, so a silent one keeps its address.
@@ -104,6 +105,8 @@ class Paths:
         path.round_at = now
         may_search = self._searches.take(member.node_id, now=now)
         others = [it for it in _alternatives(member) if may_search or it == path.source]
+        if path.misses <= _MISSES_MAX:  # a fallback must not win a race with the advertised address
+            others = [it for it in others if it not in _fallbacks(member) or it == path.source]
         for address in (*others, member.reached_at):
             self._challenge(member, address, now)
         timeout_s = core.config.probe_timeout_s * (core.lag.score + 1)
@@ -119,6 +122,8 @@ class Paths:
             return
         if pause_s == _PAUSE_S_MAX:
             path.source = None
+        if _is_settled(member):
+            return
         again = partial(self._run_round, member, min(2 * pause_s, _PAUSE_S_MAX))
         path.timer = self._core.timers.at(now + pause_s, again)
 
@@ -144,7 +149,24 @@ def _listed(member: Member) -> list[Address]:
     """Return the candidates that do not depend on the source of any packet, best first."""
     roaming, (host, port) = member.entry.roaming, member.address
     hosts = (host,) if roaming is None else (*roaming.lan_hosts, host, *roaming.seen_hosts)
-    return [(it, port) for it in hosts]
+    return [(it, port) for it in hosts] + _fallbacks(member)
+
+
+def _fallbacks(member: Member) -> list[Address]:
+    """Return the candidates for which there is only the member's word."""
+    roaming, (_, port) = member.entry.roaming, member.address
+    if roaming is None:
+        return []
+    return [(it, port) for it in roaming.fallback_hosts if it not in roaming.seen_hosts]
+
+
+def _is_settled(member: Member) -> bool:
+    """Return whether a member has answered at its advertised address, and has only fallbacks left.
+
+    Further rounds would cost each pair of hosts with several interfaces a packet, forever.
+    """
+    is_at_home = member.reached_at == member.address and not member.path.misses
+    return is_at_home and set(_candidates(member)) <= {member.address, *_fallbacks(member)}
 
 
 def _candidates(member: Member) -> list[Address]:

@@ -25,7 +25,7 @@ from cluster.model.assignment import (
 )
 from cluster.model.https.settings import balancers_of
 from cluster.model.ids import ClusterId, ServiceId
-from cluster.model.nat import is_behind_nat, lan_addresses
+from cluster.model.nat import fallback_addresses, is_behind_nat, lan_addresses
 from cluster.model.node import Availability, Node, Role
 from cluster.model.service import Endpoint, Service
 from cluster.model.syntax.text import printable
@@ -181,6 +181,7 @@ def _node_info(node: Node, snapshot: Snapshot) -> NodeInfo:
         has_verified_gossip_port=node.description.has_verified_gossip_port,
         is_behind_nat=is_behind_nat(node.address, node.description),
         lan_addresses=lan_addresses(node),
+        fallback_addresses=fallback_addresses(node),
         link_mtu=node.description.link_mtu,
         seen_address=node.description.seen_address,
     )

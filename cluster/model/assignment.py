@@ -161,11 +161,14 @@ class NodeInfo:
     zone: str = ""
     """See `NodeSpec.zone`."""
     is_behind_nat: bool = False
+    """Whether `address` is a router's. For NAT between two nodes, see `cluster.model.nat`."""
     lan_addresses: tuple[str, ...] = ()
     """Some private addresses of a node that is behind NAT."""
     seen_address: str = ""
     """See `NodeDescription.seen_address`."""
     link_mtu: int = ETHERNET_MTU
+    fallback_addresses: tuple[str, ...] = ()
+    """Some more addresses of the host, for nodes that get no answer at `address`."""
 
 
 @dataclass(frozen=True, slots=True)

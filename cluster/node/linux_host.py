@@ -47,8 +47,6 @@ from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import kill
 
 TASKS_DIRECTORY = "tasks"
-KEEPALIVE_S = 25
-"""WireGuard's recommended keepalive interval behind NAT, where mappings last at least 30 s."""
 
 
 class LinuxHost:
@@ -136,8 +134,7 @@ class LinuxHost:
         guest_key: Callable[[str], bytes],
     ) -> DataPlane:
         run_root, node = self._config.run_root, self._namespace
-        keepalive_s = KEEPALIVE_S if record.is_behind_nat else 0
-        driver = KernelDriver(run_root, node=node, keepalive_s=keepalive_s, on_new_key=on_new_key)
+        driver = KernelDriver(run_root, node=node, on_new_key=on_new_key)
 
         def open_resolver(sandbox: str) -> Sockets:
             return driver.run_in_sandbox(sandbox, lambda: open_listening_sockets(RESOLVER_LISTENER))

@@ -109,7 +109,6 @@ class KernelDriver:
         run_directory: Directory under which network namespaces are pinned. It and its mount
             namespace must outlive the daemon.
         node: Path of the node's network namespace, or None to use this process's namespace.
-        keepalive_s: WireGuard keepalive interval, or 0 to disable keepalives.
         kernel: The optional kernel features that the driver may use if they are available.
         on_new_key: Called whenever `tunnel_key` changes.
     """
@@ -119,14 +118,13 @@ class KernelDriver:
         run_directory: Path,
         *,
         node: Path | None = None,
-        keepalive_s: int = 0,
         kernel: KernelFeatures = _ALL_FEATURES,
         on_new_key: Callable[[], None] = lambda: None,
     ) -> None:
         self._directory = run_directory / names.NETNS_DIRECTORY
         self._node = node
         self._underlay_config = encryption.UnderlayConfig(
-            None if node is None else _HostThread().open_udp_socket, keepalive_s
+            None if node is None else _HostThread().open_udp_socket
         )
         self._usable = kernel
         self._executor: Executor | None = None

@@ -65,8 +65,6 @@ class UnderlayConfig:
     It is needed in rootless mode, where the node runs in a separate namespace from which it cannot
     reach other nodes directly.
     """
-    keepalive_s: int = 0
-    """Interval of the keepalive packets that keep NAT mappings open, or 0 to disable them."""
 
 
 DEFAULT_UNDERLAY = UnderlayConfig()
@@ -154,7 +152,7 @@ def set_encryption(
         directory: Directory in which network namespaces are pinned.
         operation: The previous and the desired WireGuard configuration.
         nft: Runner for nftables commands.
-        underlay_config: Socket and keepalive settings.
+        underlay_config: Socket settings.
 
     Raises:
         OSError: If the host supports neither WireGuard nor TUN devices, or the UDP port is in use.
@@ -168,9 +166,9 @@ def set_encryption(
 
     def configure(change: SetEncryption) -> None:
         if kind == "wireguard":
-            _configure_kernel(path, change, underlay_config.keepalive_s)
+            _configure_kernel(path, change)
         else:
-            _configure_sidecar(directory, change.after, underlay_config.keepalive_s)
+            _configure_sidecar(directory, change.after)
 
     # WireGuard follows the latest packet, so those on the slower path would undo the move.
     if moving := _moving_to_lan(directory, operation):
@@ -320,7 +318,7 @@ def _open_tun() -> int:
     return tuntap.open_device(WIREGUARD_DEVICE, tuntap.Mode.TUN)
 
 
-def _configure_kernel(path: Path, operation: SetEncryption, keepalive_s: int) -> None:
+def _configure_kernel(path: Path, operation: SetEncryption) -> None:
     before, after = operation.before, operation.after
     known = frozenset[EncryptedPeer]() if before is None else before.peers
     gone = {peer.key for peer in known} - {peer.key for peer in after.peers}
@@ -336,15 +334,13 @@ def _configure_kernel(path: Path, operation: SetEncryption, keepalive_s: int) ->
                 messages.append(wireguard.remove_peers(family, WIREGUARD_DEVICE, sorted(gone)))
             for start in range(0, len(new), wireguard.PEERS_MAX):
                 batch = new[start : start + wireguard.PEERS_MAX]
-                messages.append(
-                    wireguard.set_peers(family, WIREGUARD_DEVICE, batch, after.port, keepalive_s)
-                )
+                messages.append(wireguard.set_peers(family, WIREGUARD_DEVICE, batch, after.port))
             channel.request(*messages)
 
     run_in_namespace(path, configure)
 
 
-def _configure_sidecar(directory: Path, state: EncryptionState, keepalive_s: int) -> None:
+def _configure_sidecar(directory: Path, state: EncryptionState) -> None:
     sidecar = WireGuardClient.find(directory.parent)
     if sidecar is None:
         raise OSError(errno.ECONNREFUSED, "the WireGuard sidecar is not running")
@@ -352,7 +348,10 @@ def _configure_sidecar(directory: Path, state: EncryptionState, keepalive_s: int
         sidecar.set_peers(
             [
                 WireGuardPeer(
-                    peer.key, wireguard_address(peer.index), (peer.address, state.port), keepalive_s
+                    peer.key,
+                    wireguard_address(peer.index),
+                    (peer.address, state.port),
+                    peer.keepalive_s,
                 )
                 for peer in sorted(state.peers, key=lambda peer: peer.index)
             ]

@@ -157,7 +157,7 @@ class Executor:
         directory: Directory in which network namespaces are pinned.
         nft: Runner for nftables commands.
         kernel: The optional kernel features that are available.
-        underlay_config: WireGuard socket and keepalive settings.
+        underlay_config: WireGuard socket settings.
     """
 
     def __init__(

@@ -62,7 +62,7 @@ from cluster.model.assignment import Assignment, ClusterInfo, DirectoryEntry, No
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance
-from cluster.model.nat import needs_tunnel_probe
+from cluster.model.nat import is_translated, needs_tunnel_probe
 from cluster.model.task import Attachment, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from dataplane.access import IPV4, IPV6, LOCALHOST
@@ -286,11 +286,12 @@ def _paths(
 ) -> frozenset[PeerPath]:
     """Return the paths to the endpoints' owners, and to the nodes that HTTPS is forwarded to.
 
-    A node behind NAT probes all peers, whose WireGuard learns its port only from its packets.
+    A node also probes all peers beyond its NAT router, which learn its port only from its packets.
     """
     own = nodes.own
-    if own.is_behind_nat and nodes.encryption is not None:
-        owners = [*owners, (True, [it.id for it in nodes.infos.values() if it.tunnel_key])]
+    if nodes.underlay.is_behind_nat and nodes.encryption is not None:
+        beyond = {it.index for it in nodes.encryption.peers if it.is_across_nat}
+        owners = [*owners, (True, [it.id for it in nodes.infos.values() if it.index in beyond])]
     proxies = [
         node.id
         for node in nodes.infos.values()
@@ -320,6 +321,8 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
         probed = {it: at for it, at in down.items() if needs_tunnel_probe(info, infos[it], str(at))}
         # Whoever forwards a node's gossip can become its address, which only WireGuard tolerates.
         tunnels = _tunnels(node, dict.fromkeys(reached, ""), {}, infos)
+    encryption = _wireguard_config(info, own, {**probed, **reached}, infos)
+    is_across_nat = encryption is not None and any(it.is_across_nat for it in encryption.peers)
     return _Nodes(
         own,
         infos,
@@ -332,7 +335,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             Peer(infos[peer].index, tunnel, info.is_ingress_encrypted and infos[peer].is_behind_nat)
             for peer, tunnel in tunnels.items()
         ),
-        encryption=_wireguard_config(info.encrypted_path_port, {**probed, **reached}, infos),
+        encryption=encryption,
         underlay=Underlay(
             own.index,
             address,
@@ -340,7 +343,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             pool,
             info.is_ingress_encrypted,
             ingress_mtu=info.ingress_mtu,
-            is_behind_nat=own.is_behind_nat,
+            is_behind_nat=own.is_behind_nat or is_across_nat,
         ),
         addresses=_node_addresses(info).union({*reached.values()} - {*tunnels.values()}),
     )
@@ -378,10 +381,19 @@ def _avoided_addresses(scopes: Iterable[Scope]) -> frozenset[Address]:
 
 
 def _wireguard_config(
-    port: int, tunnels: Mapping[NodeId, Address], nodes: Mapping[NodeId, NodeInfo]
+    info: ClusterInfo,
+    own: NodeInfo,
+    tunnels: Mapping[NodeId, Address],
+    nodes: Mapping[NodeId, NodeInfo],
 ) -> WireGuardConfig | None:
+    port = info.encrypted_path_port
     peers = (
-        EncryptedPeer(nodes[peer].index, tunnel, nodes[peer].tunnel_key)
+        EncryptedPeer(
+            nodes[peer].index,
+            tunnel,
+            nodes[peer].tunnel_key,
+            is_across_nat=info.is_ingress_encrypted and is_translated(own, str(tunnel)),
+        )
         for peer, tunnel in tunnels.items()
         if nodes[peer].tunnel_key
     )

@@ -20,7 +20,7 @@ from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
-from cluster.model.nat import is_dialable, may_nat_separate
+from cluster.model.nat import is_dialable, is_translated, may_nat_separate
 from cluster.model.node import Finding, Severity
 from cluster.model.problems import problem
 from cluster.model.syntax.host_port import split_host_port
@@ -68,13 +68,13 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     found += [Finding(hostname, "firewall", Severity.ERROR, text) for text in blocked]
     if (plan := agent.tasks.network.plan) is not None:
         found += await asyncio.to_thread(system.check_network, plan, agent.info, device)
+    across_nat = _across_nat(agent.info, member.record.node, views)
+    moved = {it.index for it in others if it.id in views and views[it.id].address != it.address}
     await agent.driver.probe_tunnels()
     async with TaskGroup() as group:
         clocks = group.create_task(_check_managers(agent, others, system.now))
         streams = group.create_task(_try_streams(dialable))
-        measuring = group.create_task(
-            agent.driver.measure_paths(_across_nat(agent.info, member.record.node, views))
-        )
+        measuring = group.create_task(agent.driver.measure_paths(across_nat | moved))
         handshakes = group.create_task(_wait_for_tunnels(agent, alive.keys()))
     # Tailscale's rule also drops the replies to the path probes.
     paths, tunnels = None if blocked else measuring.result(), handshakes.result()
@@ -86,7 +86,8 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
         results = [diagnose_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]
         if node.id in alive:
             probes = diagnose_stream(node, is_open=streams.result().get(node.id, True))
-            probes += diagnose_path(node, paths, agent.info.data_path_port, device)
+            port, is_across_nat = agent.info.data_path_port, node.index in across_nat
+            probes += diagnose_path(node, paths, port, device, is_across_nat=is_across_nat)
             results += probes
             results += diagnose_tunnel(node, tunnels, agent.info.encrypted_path_port)
         found += summarize(node.hostname, results)
@@ -94,16 +95,15 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
 
 
 def _across_nat(info: ClusterInfo, own: NodeId, views: Mapping[str, MemberView]) -> set[int]:
-    """Return the indexes of the nodes whose path can only be measured inside its tunnel."""
+    """Return the indexes of the nodes to which the path passes the NAT router of either side."""
     if not info.is_ingress_encrypted:
         return set()
-    is_behind_nat = any(it.id == own and it.is_behind_nat for it in info.nodes)
+    local = [it for it in info.nodes if it.id == own]
     return {
         node.index
         for node in info.nodes
-        if is_behind_nat
-        or node.is_behind_nat
-        or (node.id in views and views[node.id].address != node.address)
+        if node.id in views
+        if any(is_translated(side, views[node.id].address) for side in (node, *local))
     }
 
 
@@ -185,7 +185,7 @@ def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
 
 
 def diagnose_path(
-    node: NodeInfo, paths: PathMtus | None, port: int, device: str
+    node: NodeInfo, paths: PathMtus | None, port: int, device: str, *, is_across_nat: bool = False
 ) -> list[CheckResult]:
     """Return the check result for the path MTU to a node, or nothing if it was not measured.
 
@@ -194,13 +194,14 @@ def diagnose_path(
         paths: Results of the path MTU probes, or None if they are unavailable.
         port: UDP port of VXLAN, named in the remedy.
         device: Local data-path interface, named in the remedy.
+        is_across_nat: Whether either node limits its packets, because its router is on the path.
     """
     if paths is None or node.index not in paths.measured:
         return []
     longest = paths.measured[node.index]
     # TCP uses the smaller MTU of the two nodes. The peer's may lie between two probe sizes.
     peer_mtu = max((size for size in SIZES if size <= node.link_mtu), default=min(SIZES))
-    required = min(paths.required, peer_mtu, NAT_LINK_MTU if node.is_behind_nat else peer_mtu)
+    required = min(paths.required, peer_mtu, NAT_LINK_MTU if is_across_nat else peer_mtu)
     if longest >= required:
         return [("data", Severity.OK, f"packets of {longest} bytes pass")]
     if longest:

@@ -10,7 +10,7 @@ from random import Random
 from cluster.ca.tls import TlsContexts, node_of_untrusted
 from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.ids import NodeId
-from cluster.model.nat import is_in_lan, needs_tunnel_probe
+from cluster.model.nat import needs_tunnel_probe, worth_trying
 from cluster.node.storage.config import Profile
 from cluster.node.storage.state_file import MembershipRecord
 from dataplane.driver import Driver, PeerPath
@@ -77,12 +77,11 @@ def member_entries(
     def roaming(node: NodeInfo) -> Roaming | None:
         if own is None or not info.is_ingress_encrypted:  # plain VXLAN trusts source addresses
             return None
-        # Hosting providers take packets for private addresses as a network scan.
-        nearby = node.lan_addresses if is_in_lan(own) else ()
         return Roaming(
-            lan_hosts=tuple(it for it in nearby if it not in (own.address, *own.lan_addresses)),
+            lan_hosts=worth_trying(own, node.lan_addresses),
             seen_hosts=tuple(filter(None, (node.seen_address, dialed.get(node.id)))),
             last_host=saved.get(node.id, "") if node.data_address == node.address else "",
+            fallback_hosts=worth_trying(own, node.fallback_addresses),
         )
 
     return [

@@ -172,4 +172,7 @@ class ManagerConnections:
         if self._join_names and (member is None or member.round_trip_s is None):
             name = self._rng.choice(self._join_names)
             found += host_port(split_host_port(name)[0], port), name
+        # Gossip finds only hosts, and a router may forward the control port under another number.
+        elif translated := [it for it in self._join_names if split_host_port(it)[1] != port]:
+            found.append(self._rng.choice(translated))
         return [ManagerAddress(manager.node, it) for it in dict.fromkeys(found)]

@@ -84,9 +84,7 @@ def remove_all_peers(family: int, name: str) -> Message:
     return _set_device(family, name, attribute_u32(_DEVICE_FLAGS, _DEVICE_F_REPLACE_PEERS))
 
 
-def set_peers(
-    family: int, name: str, peers: Iterable[EncryptedPeer], port: int, keepalive_s: int = 0
-) -> Message:
+def set_peers(family: int, name: str, peers: Iterable[EncryptedPeer], port: int) -> Message:
     """Build a request that adds or updates WireGuard peers. Existing sessions are kept.
 
     Each peer is first configured with keepalives enabled, which triggers an immediate handshake.
@@ -96,9 +94,8 @@ def set_peers(
         name: Name of the WireGuard device.
         peers: The peers to configure, at most `PEERS_MAX`.
         port: UDP port on which every peer listens.
-        keepalive_s: Persistent keepalive interval, or 0 to disable keepalives.
     """
-    packed = (_peer(peer, port, period_s) for peer in peers for period_s in (1, keepalive_s))
+    packed = (_peer(peer, port, period_s) for peer in peers for period_s in (1, peer.keepalive_s))
     return _set_device(family, name, nested(_DEVICE_PEERS, *packed))
 
 

@@ -14,7 +14,7 @@ from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import address, listed, make_protocol, member
 
 HOME, LAN, MOVED = address("z"), ("192.168.1.9", 7946), ("198.51.100.2", 1024)
-RELAY = address("y")
+RELAY, PUBLIC = address("y"), ("203.0.113.5", 7946)
 
 
 class Bench:
@@ -92,6 +92,26 @@ def test_lan_address_is_used_while_it_answers() -> None:
     for answering, expected in (({HOME, LAN}, LAN), ({HOME}, HOME), ({HOME, LAN}, LAN)):
         bench.run(15, HOME, answering)
         assert bench.in_use() == expected
+
+
+def test_fallback_address_is_used_only_while_the_advertised_one_is_silent() -> None:
+    bench = Bench(Roaming(fallback_hosts=(PUBLIC[0],)))
+    for answering, expected in (({PUBLIC}, PUBLIC), ({HOME, PUBLIC}, HOME)):
+        bench.run(15, HOME, answering)
+        assert bench.in_use() == expected
+
+
+def test_member_that_answers_at_home_gets_no_further_challenges() -> None:
+    bench = Bench(Roaming(fallback_hosts=(PUBLIC[0],)))
+    assert bench.run(5, HOME, {HOME}) == []
+    bench.a.handle_timer(now=bench.now + 60)
+    assert not any(parse_header_untrusted(it).is_direct for it, _ in bench.a.datagrams_to_send())
+
+
+def test_member_cannot_direct_many_packets_at_a_fallback_address() -> None:
+    bench = Bench(Roaming(fallback_hosts=(PUBLIC[0],)))
+    sent = [to for port in range(120) for _, to in bench.run(0.5, (MOVED[0], port), ())]
+    assert 0 < sent.count(PUBLIC) <= 24
 
 
 def test_separate_data_address_does_not_follow_gossip() -> None:

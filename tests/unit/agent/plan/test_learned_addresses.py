@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import IPv4Address
 
-from tests.unit.agent.objects import B, endpoint
+from tests.unit.agent.objects import B, C, endpoint
 from tests.unit.agent.plan.plan_inputs import overlay, planned, view
 
 LEARNED = IPv4Address("198.51.100.2")
@@ -25,6 +25,27 @@ def test_only_wireguard_uses_a_learned_address() -> None:
     assert [str(it.address) for it in made.peers] == ["192.0.2.2"]
     assert [str(it.tunnel) for it in overlay(seen).remotes] == ["192.0.2.2"]
     assert LEARNED in made.node_addresses  # tasks cannot reach the cluster's ports there
+
+
+def test_node_with_only_a_private_address_is_behind_nat_for_public_peers() -> None:
+    seen = view(endpoint(B, 2))
+    nodes = tuple(
+        replace(
+            it,
+            tunnel_key=bytes([it.index]) * 32,
+            address=f"192.168.1.{it.index}",
+            data_address=f"192.168.1.{it.index}",
+        )
+        for it in seen.info.nodes
+    )
+    info = replace(seen.info, nodes=nodes, is_ingress_encrypted=True, encrypted_path_port=7947)
+    for address, keepalive_s in (("192.168.1.2", 0), (str(LEARNED), 25)):
+        reading = replace(seen.reading, live={B: address, C: "192.168.1.3"})
+        made = planned(replace(seen, info=info, reading=reading))
+        assert made.encryption is not None
+        assert made.underlay is not None
+        assert [it.keepalive_s for it in made.encryption.peers] == [keepalive_s, 0]
+        assert made.underlay.is_behind_nat == bool(keepalive_s)
 
 
 def test_address_of_a_router_is_not_trusted_with_plain_vxlan() -> None:

@@ -97,7 +97,10 @@ def test_reduced_path_mtu_is_reported_with_remedy(longest: int, words: str) -> N
 )
 def test_path_is_compared_with_the_smaller_mtu(peer: NodeInfo, enough: int, too_small: int) -> None:
     for longest, expected in ((enough, Severity.OK), (too_small, Severity.ERROR)):
-        ((_, severity, _),) = diagnose_path(peer, PathMtus(1500, {2: longest}), 4789, "eth1")
+        paths = PathMtus(1500, {2: longest})
+        ((_, severity, _),) = diagnose_path(
+            peer, paths, 4789, "eth1", is_across_nat=peer.is_behind_nat
+        )
         assert severity is expected
 
 
