@@ -88,12 +88,13 @@ async def join(
 
     Raises:
         InvalidArgumentError: If the token or an address is invalid. A retry will not help.
+        UnreachableError: If no connection to any of the addresses could be established.
         UnavailableError: If no manager responded or could commit the join.
         ClusterError: If a manager rejected the node for another reason.
     """
     parsed = parse_token_untrusted(token)
     body = JoinRequest(token.strip(), request.csr, registration, availability)
-    errors: dict[str, str] = {}
+    errors: dict[str, UnavailableError] = {}
     monotonic = asyncio.get_running_loop().time
     remaining = [with_port(address) for address in addresses]
     async with http_session() as session:
@@ -105,12 +106,15 @@ async def join(
                 try:
                     response = await _join_at(session, address, parsed, body)
                 except UnavailableError as error:
-                    errors[address] = str(error)
+                    errors[address] = error
                     if isinstance(error, UnreachableError) or monotonic() - began_at < SLOW_S:
                         remaining.remove(address)
                 else:
                     return _checked(address, response, request, parsed, clock())
-    raise UnavailableError("; ".join(errors.values()) or "no manager address was given")
+    message = "; ".join(map(str, errors.values()))
+    if errors and all(isinstance(it, UnreachableError) for it in errors.values()):
+        raise UnreachableError(message)
+    raise UnavailableError(message or "no manager address was given")
 
 
 async def find_manager(

@@ -208,6 +208,29 @@ def _check_same_family(label: str, address: str, advertised: str) -> None:
         )
 
 
+def family_hint(managers: Sequence[str], interfaces: Interfaces) -> str:
+    """Return a sentence to append to a failure to connect, if the address family can explain it.
+
+    A manager listens only in its cluster's family, so it cannot reject the other one by name.
+
+    Args:
+        managers: The IP addresses or DNS names that were tried, without ports.
+        interfaces: This host's addresses.
+    """
+    held = [ipaddress.ip_address(it) for it in chain(*interfaces.values())]
+    versions = {it.version for it in held if not it.is_loopback}
+    has_tried_ipv6 = any(map(is_ipv6, managers))
+    if versions == {6}:
+        remedy = "If that is IPv4, give this host an IPv4 address, or connect the hosts to a VPN"
+    elif has_tried_ipv6 and versions == {4}:
+        remedy = "If that is IPv6, give this host an IPv6 address, or connect the hosts to a VPN"
+    elif has_tried_ipv6:
+        remedy = "If that is IPv4, join at the manager's IPv4 address"
+    else:
+        return ""
+    return f". A cluster uses only the address family of its first manager. {remedy}"
+
+
 def choose_data_path(requested: str, advertised: str, interfaces: Interfaces) -> str:
     """Return the local address for encapsulated overlay traffic.
 

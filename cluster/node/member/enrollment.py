@@ -14,6 +14,7 @@ from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequ
 from cluster.ca.certificates import CertificateRequest, issue, new_request, new_root_ca
 from cluster.ca.files import Credentials
 from cluster.consensus.errors import StorageError
+from cluster.dispatch.http_client import UnreachableError
 from cluster.dispatch.join import find_manager, join, with_port
 from cluster.dispatch.messages import Registration
 from cluster.linux.atomic_file import sync_directory
@@ -162,6 +163,10 @@ class Enrollment:
         except ForbiddenError:  # the earlier attempt's node was removed, so use a new key
             self._pending_request = None
             raise
+        except UnreachableError as error:
+            raise UnavailableError(
+                f"{error}{addresses.family_hint(remotes, interfaces)}"
+            ) from error
         response = joined.response
         address = addresses.stable_address(response.address, interfaces)
         listen = addresses.listen_for(listen, address)

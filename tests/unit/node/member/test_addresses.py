@@ -102,6 +102,23 @@ def test_cluster_whose_state_names_no_pool_keeps_the_earlier_default() -> None:
     assert ClusterInfo(MADE.cluster.id).gateway_pool == "100.64.0.0/12"
 
 
+@pytest.mark.parametrize(
+    ("own", "manager", "words"),
+    [
+        (("2001:db8::2",), "192.0.2.1", "give this host an IPv4 address, or connect"),
+        (("2001:db8::2",), "2001:db8::1", "give this host an IPv4 address, or connect"),
+        (("2001:db8::2",), "manager.example.org", "give this host an IPv4 address, or connect"),
+        (("192.0.2.2",), "2001:db8::1", "give this host an IPv6 address, or connect"),
+        (("192.0.2.2", "2001:db8::2"), "2001:db8::1", "join at the manager's IPv4 address"),
+        (("192.0.2.2", "2001:db8::2"), "192.0.2.1", ""),
+    ],
+)
+def test_failed_join_names_the_family(own: tuple[str, ...], manager: str, words: str) -> None:
+    hint = addresses.family_hint([manager], {"lo": ("127.0.0.1", "::1"), "eth0": own})
+    assert words in hint
+    assert bool(hint) == bool(words)
+
+
 def test_requested_gateway_pool_is_rejected_when_it_overlaps() -> None:
     networks = [IPv4Network("10.16.3.0/24")]
     requested = "10.32.0.0/12"
