@@ -134,6 +134,7 @@ def _chaos(test: str, setup_minutes: float, seed: int, minutes: float) -> Job:
 
 _DNS_COMPARISON = "tests/system/dns_comparison/test_conditions.py"
 _HOST_COMPARISON = "tests/netns/test_host_comparison.py"
+_TOPOLOGIES = "tests/system/sites/test_topologies.py"
 _CHAOS_DAEMONS = "tests/chaos/test_real_faults.py::test_cluster_converges_after_random_faults"
 _CHAOS_STATUS = "tests/system/status/test_random_faults.py"
 
@@ -159,6 +160,13 @@ TIMED_SEARCHES = (
         1,
         partial(_comparison, _HOST_COMPARISON, "HIVEWIRE_CONDITIONS"),
         [KERNEL_NETWORKING],
+    ),
+    TimedSearch(
+        "topologies",
+        "seeds",
+        2,
+        partial(_comparison, _TOPOLOGIES, "HIVEWIRE_TOPOLOGIES"),
+        [NAMESPACES],
     ),
     TimedSearch("chaos-daemons", "runs", 4, partial(_chaos, _CHAOS_DAEMONS, 2), [LOCAL_CLUSTER]),
     TimedSearch("chaos-status", "runs", 4, partial(_chaos, _CHAOS_STATUS, 2), [NAMESPACES]),

@@ -28,7 +28,12 @@ REQUIRED_SUITES = {
     "test-real-scenarios": ("tests/simulation/simulator/system",),
     "test-release-files": ("deploy/package", "deploy/release/build", "deploy/release/sbom.py"),
     "test-rootless": ("cluster/linux", "cluster/local", "cluster/runtime"),
-    "test-sites": ("dataplane/wireguard", "docs/tutorial-sites.md", "gossip/paths.py"),
+    "test-sites": (
+        "cluster/model/nat.py",
+        "dataplane/wireguard",
+        "docs/tutorial-sites.md",
+        "gossip/paths.py",
+    ),
     "test-streams": ("cluster/aio", "cluster/api/http", "cluster/client"),
     "test-tutorial": ("cluster/acme", "cluster/images/transfer", "docs/tutorial-deploy.md"),
     "test-upgrade": ("cluster/model/protocol_level.py", "tests/data/releases"),

@@ -41,24 +41,25 @@ class SiteSpec:
     delay_s: float
     mtu: int = 1500
     chains: str = ""
+    drops_fragments: bool = False
 
 
-CLOUD = SiteSpec(
-    "cloud",
-    IPv4Network("10.0.1.0/24"),
-    IPv4Network("203.0.113.0/24"),
-    delay_s=0.005,
-    chains="""
-    chain inbound {
+def one_to_one_nat(lan: IPv4Network, public: IPv4Network) -> str:
+    """Return the chains that map two /24 subnets to each other, and block ICMP."""
+    return f"""
+    chain inbound {{
         type filter hook prerouting priority 0
         iifname wan ip protocol icmp drop
-        iifname wan ip daddr set ip daddr & 0.0.0.255 | 10.0.1.0
-    }
-    chain outbound {
+        iifname wan ip daddr set ip daddr & 0.0.0.255 | {lan.network_address}
+    }}
+    chain outbound {{
         type filter hook postrouting priority 0
-        oifname wan ip saddr set ip saddr & 0.0.0.255 | 203.0.113.0
-    }""",
-)
+        oifname wan ip saddr set ip saddr & 0.0.0.255 | {public.network_address}
+    }}"""
+
+
+_CLOUD_NETWORKS = IPv4Network("10.0.1.0/24"), IPv4Network("203.0.113.0/24")
+CLOUD = SiteSpec("cloud", *_CLOUD_NETWORKS, delay_s=0.005, chains=one_to_one_nat(*_CLOUD_NETWORKS))
 """1:1 NAT that blocks ICMP. Traffic to a neighbor's public address takes the uplink."""
 RENTED = SiteSpec(
     "rented", IPv4Network("198.51.100.0/24"), IPv4Network("198.51.100.0/24"), delay_s=0.005
@@ -69,13 +70,15 @@ HOME = SiteSpec(
     IPv4Network("192.0.2.0/24"),
     delay_s=0.035,
     mtu=1492,
+    drops_fragments=True,
     chains="""
     chain input { type filter hook input priority 0; ct state new drop; }
     chain forward {
         type filter hook forward priority 0
-        iifname wan ct state != { established, related } drop
+        iifname wan ct status & dnat == 0 ct state != { established, related } drop
         tcp flags syn tcp option maxseg size set rt mtu
     }
+    chain inbound { type nat hook prerouting priority -100; }
     chain outbound { type nat hook postrouting priority 100; oifname wan masquerade; }""",
 )
 """A PPPoE router with one public address, and neither hairpin NAT nor forwarded ports."""
@@ -88,7 +91,7 @@ class Router:
         self.spec = spec
         self.namespace = namespace
         self.address = spec.public[1]
-        self.drops_fragments = spec is HOME
+        self.drops_fragments = spec.drops_fragments
         self.packet_bytes_max = spec.mtu
         """The uplink drops larger packets without an ICMP error."""
         self.udp_bytes_sent = 0
@@ -108,6 +111,11 @@ class Router:
             f" ip route add default via {gateway}"
         )
         return str(address)
+
+    def forward(self, protocol: str, outside_port: int, address: str, port: int) -> None:
+        """Forward a TCP or UDP port of a router like `HOME` to a host."""
+        match = f"iifname wan {protocol} dport {outside_port}"
+        self.run(f"nft add rule router inbound {match} dnat to {address}:{port}")
 
     def change_address(self) -> None:
         """Take the next public address, which discards all NAT mappings."""
@@ -155,8 +163,6 @@ class Internet:
 @contextmanager
 def running_internet() -> Generator[Internet]:
     """Connect the sites to the calling thread's namespace, which must belong to the test."""
-    assert not run("ip", "route", "show", "default"), "this namespace has a real uplink"
-    netns.write_sysctl("net/ipv4/ip_forward", "1")
     with (
         running_router(CLOUD) as cloud,
         running_router(RENTED) as rented,
@@ -168,6 +174,8 @@ def running_internet() -> Generator[Internet]:
 @contextmanager
 def running_router(spec: SiteSpec) -> Generator[Router]:
     """Connect one site to the calling thread's namespace during the block."""
+    assert not run("ip", "route", "show", "default"), "this namespace has a real uplink"
+    netns.write_sysctl("net/ipv4/ip_forward", "1")
     with ExitStack() as stack:
         namespace = netns.run_in_new_namespace(
             partial(netns.open_namespace, Path("/proc/thread-self/ns/net"))

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import permutations
 from pathlib import Path
 
+from cluster.dispatch.join import with_port
 from dataplane.kernel import netns
 from tests.e2e.lab import wait_until
 from tests.support.clusters.base import run
@@ -41,21 +42,26 @@ class Replica:
 
 
 @contextmanager
-def powered_off_sites(*hostnames: str) -> Generator[tuple[Lab, Internet]]:
-    """Provide the sites and blank nodes. Connect each node to a router after it has booted."""
+def blank_hosts(*hostnames: str) -> Generator[Lab]:
+    """Provide blank nodes. Connect each one to a router after it has booted."""
     require(KERNEL_NETWORKING, LOOP_DEVICES, CGROUPS, TUN)
-    with (
-        powered_off_lab(managers=1, workers=len(hostnames) - 1) as lab,
-        running_internet() as internet,
-    ):
+    with powered_off_lab(managers=1, workers=len(hostnames) - 1) as lab:
         run("nft", "delete table inet lan")  # it admits only the lab's own LAN
         for node, hostname in zip(lab.nodes, hostnames, strict=True):
             node.name = node.hostname = hostname
+        yield lab
+
+
+@contextmanager
+def powered_off_sites(*hostnames: str) -> Generator[tuple[Lab, Internet]]:
+    """Provide `blank_hosts`, and the three sites of `internet`."""
+    with blank_hosts(*hostnames) as lab, running_internet() as internet:
         yield lab, internet
 
 
-def init(manager: Node) -> None:
-    manager.api.call("POST", "/swarm/init", {"ListenAddr": "0.0.0.0:2377", "EncryptNetworks": True})
+def init(manager: Node, *, advertised: str = "") -> None:
+    request = {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": advertised, "EncryptNetworks": True}
+    manager.api.call("POST", "/swarm/init", request)
 
 
 def join(node: Node, manager: Node, address: str, *, advertised: str = "") -> None:
@@ -63,7 +69,7 @@ def join(node: Node, manager: Node, address: str, *, advertised: str = "") -> No
     request = {
         "ListenAddr": "0.0.0.0:2377",
         "AdvertiseAddr": advertised,
-        "RemoteAddrs": [f"{address}:2377"],
+        "RemoteAddrs": [with_port(address)],
         "JoinToken": manager.get("/swarm").text("JoinTokens.Worker"),
     }
     node.api.call("POST", "/swarm/join", request)
