@@ -166,10 +166,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "cannot reach {subject} at any address, and both are behind NAT",
         (
-            "Forward {gossip_port}/udp and {wireguard_port}/udp to {subject}, which must advertise "
-            "its public address, or run the cluster over a VPN. If both share a LAN, allow these "
-            "ports there. Meanwhile, the service label hivewire.balance=zone keeps connections "
-            "within each site"
+            "Forward {gossip_port}/udp and {wireguard_port}/udp to {subject} under the same "
+            "numbers, or connect both hosts to a VPN. If you forward them to a worker that "
+            "advertises a private address, also run `hivewire swarm join --advertise-addr PUBLIC "
+            "MANAGER` on it. If both share a LAN, allow these ports there. Meanwhile, the service "
+            "label hivewire.balance=zone keeps connections within each site"
         ),
     ),
     FaultKind.VXLAN_BROKEN: (

@@ -74,7 +74,8 @@ _NOTES: Mapping[Rule, str] = {
     "API socket. `POST /networks/create` is refused with status 403.",
     node_states.RECOVER: "`POST /swarm/init` with `ForceNewCluster`. It is also refused while a "
     "majority of several managers is reachable.",
-    node_states.JOIN: "On a member, this only stores the address of one of its own managers.",
+    node_states.JOIN: "On a member, this only stores the address of one of its own managers. "
+    "A connected worker accepts it only with a new `AdvertiseAddr`, and without a token.",
     node_states.UNLOCK: "A member that is not locked responds with status 409.",
     node_states.REMOVE_VOLUME: "Without `offline`, a member also asks the managers whether a "
     "service needs the volume.",

@@ -11,7 +11,7 @@ from cluster.api.admission.hostnames import check_acme
 from cluster.api.admission.tls_checks import admission_warnings, check_tls_node_remains
 from cluster.api.backend.interfaces import Backend, StoreAndMembership
 from cluster.api.backend.local_node import assigned_tasks
-from cluster.api.backend.node_context import LocalState
+from cluster.api.backend.node_context import ActiveState, LocalState
 from cluster.api.docker_json.cluster import (
     check_forced_init,
     cluster_view,
@@ -140,14 +140,17 @@ def _store_autolock(backend: StoreAndMembership) -> None:
 
 @routes.post("/swarm/join")
 async def join(backend: StoreAndMembership, request: web.Request) -> web.Response:
-    """Handle `POST /swarm/join`: join an existing cluster, or find its managers again.
+    """Handle `POST /swarm/join`: join a cluster, find its managers again, or change an address.
 
     Raises:
         NodeRoleError: If the node is in another cluster or cannot join in its current state.
     """
     body = await read_body_untrusted(request)
     parsed = read_join(body, is_member=backend.membership().node is not None)
-    await require(JOIN, backend)
+    # With a token, the request is Docker's, whose clients expect a member to refuse it.
+    is_new_address = bool(parsed.advertise_address) and not parsed.token
+    if not (is_new_address and backend.membership().exact_state is ActiveState.WORKER):
+        await require(JOIN, backend)
     try:
         await backend.swarm_join(parsed)
     except FailedPreconditionError as error:

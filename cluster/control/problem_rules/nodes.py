@@ -184,10 +184,20 @@ def _liveness_problems(
     has_joined_long_ago = elapsed_s(node.meta.created_at, seen.now) > CHANGE_TIMEOUT_S
     is_join_stalled = is_settled and node.state is NodeState.UNKNOWN
     is_restart_stalled = (is_settled or is_long_absent) and node.state is NodeState.DISCONNECTED
+    # A leader would have marked a dead node as down by now, so only gossip fails.
+    is_heard_only_by_session = (
+        is_long_absent
+        and has_joined_long_ago
+        and node.state is NodeState.READY
+        and node.message != NO_SESSION
+        and not seen.lacks_leader
+    )
 
     if node.state is NodeState.DOWN:
         # If it still responds to gossip, only its way to the managers is broken.
         yield named.problem("no-report" if node.id in seen.alive else "node-down")
+    elif is_heard_only_by_session and (blocked := _nat_problem(named, snapshot, seen)):
+        yield blocked
     elif node.id in unreachable:
         may_state_be_outdated = _is_needed_for_quorum(node, seen)
         yield named.problem("node-unreachable", snapshot.services if may_state_be_outdated else ())
@@ -201,6 +211,15 @@ def _liveness_problems(
         yield named.problem("node-unreachable")  # since before this daemon started
     if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
         yield named.problem("manager-unreachable")
+
+
+def _nat_problem(node: _NamedNode, snapshot: Snapshot, seen: Observations) -> Problem | None:
+    """Return the problem of a node that NAT may separate from the local one, without any relay."""
+    own = snapshot.nodes.get(NodeId(seen.node))
+    if own is None or seen.info is None or not may_nat_separate(seen.info, node.id, own.id):
+        return None
+    ports = {"gossip_port": own.gossip_port, "wireguard_port": seen.info.encrypted_path_port}
+    return node.problem("nat-blocked", subject=safe_identifier(node_name(own)), **ports)
 
 
 def _is_needed_for_quorum(node: Node, seen: Observations) -> bool:

@@ -21,7 +21,7 @@ from cluster.model.assignment import ClusterInfo, NodeInfo
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
 from cluster.model.nat import is_dialable, is_translated, may_nat_separate
-from cluster.model.node import Finding, Severity
+from cluster.model.node import Finding, NodeState, Severity
 from cluster.model.problems import problem
 from cluster.model.syntax.host_port import split_host_port
 from cluster.node.member.agent import Agent
@@ -79,8 +79,11 @@ async def check_cluster(member: ClusterMember, system: HostSystem) -> list[Findi
     # Tailscale's rule also drops the replies to the path probes.
     paths, tunnels = None if blocked else measuring.result(), handshakes.result()
     for node in others:
-        is_cut = node.id in alive and views[node.id].is_relay_only
-        if is_cut and may_nat_separate(agent.info, member.record.node, node.id):
+        is_relayed = node.id in alive and views[node.id].is_relay_only
+        has_only_session = node.id not in views and node.state is NodeState.READY
+        if (is_relayed or has_only_session) and may_nat_separate(
+            agent.info, member.record.node, node.id
+        ):
             found += summarize(node.hostname, [diagnose_nat(node, agent.info.encrypted_path_port)])
             continue
         results = [diagnose_member(node, views.get(node.id)), *clocks.result().get(node.id, ())]

@@ -210,6 +210,7 @@ class MembershipLifecycle:
         else:
             async with self._exclusively():
                 record = await self._enrollment.rejoin(member.record, request)
+                _check_nat_is_supported(member, record)
                 await self._run_while_stopped(
                     partial(state_file.save, self._config.data_root, record)
                 )
@@ -421,3 +422,15 @@ def _manager_peers(record: MembershipRecord) -> tuple[ManagerPeer, ...]:
 
 def _describe_damage(error: DamagedFileError) -> str:
     return f"{error}; tasks keep running, and `hivewire doctor` shows the remedy"
+
+
+def _check_nat_is_supported(member: ClusterMember, moved: MembershipRecord) -> None:
+    """Reject a move behind NAT if the member knows that its cluster is not encrypted."""
+    agent = member.agent
+    if not moved.is_behind_nat or agent is None or not agent.is_started:
+        return
+    if not agent.info.is_ingress_encrypted:
+        raise InvalidArgumentError(
+            f"advertise address {moved.address} is not on any interface of this host: a node "
+            "behind NAT supports only encrypted networks, and this cluster is not encrypted"
+        )

@@ -196,6 +196,38 @@ def test_nodes_that_nat_separates_are_named_and_never_use_their_relay(world: Wor
 
 
 @simulated
+def test_nat_is_named_although_no_node_can_relay(world: World) -> None:
+    m1 = in_cloud(world, "m1", 11)
+    world.add_machine("h1", "192.168.1.11", Nat("mobile", HOME, is_symmetric=True))
+    assert m1.interface.nat is not None
+    m1.interface.nat.closed_udp_ports = {7946, 7947}
+    cluster = form(world, public(m1))
+    with remedied(cluster["m1"], "nat-blocked", "node h1 cannot reach m1 at any address"):
+        assert all("Forward 7946/udp" in text for _, text in findings(cluster["m1"]))
+        m1.interface.nat.closed_udp_ports.clear()
+    assert_healthy(cluster)
+
+
+@simulated
+def test_worker_advertises_its_public_address_without_leaving(world: World) -> None:
+    m1, c2 = in_cloud(world, "m1", 11), in_cloud(world, "c2", 12)
+    world.add_machine("h1", "192.168.1.11", Nat("mobile", HOME, is_symmetric=True))
+    cluster = form(world, c2=m1.address)
+    with remedied(cluster["m1"], "nat-blocked", "c2") as remedy:
+        tasks = cluster["m1"].tasks("web")
+        remedy.run(cluster["c2"], "swarm join", PUBLIC=public(c2), MANAGER=m1.address)
+    assert_healthy(cluster)
+    assert cluster["m1"].tasks("web") == tasks
+
+
+@simulated
+def test_worker_of_an_unencrypted_cluster_cannot_move_behind_nat(world: World) -> None:
+    m1, w1 = SimulatedCluster.form(world, managers=1, workers=1).nodes
+    output = w1.hivewire(f"swarm join --advertise-addr {HOME} {m1.address}", status=1)
+    assert "supports only encrypted networks" in output
+
+
+@simulated
 def test_copied_and_replayed_packets_move_no_address(world: World) -> None:
     m1 = world.add_machine("m1")
     h1 = world.add_machine("h1", "192.168.1.11", Nat("home", HOME))

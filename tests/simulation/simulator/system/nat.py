@@ -27,6 +27,8 @@ class Nat:
         self.exposed = exposed
         self.forwarded: dict[int, str] = {}
         """The private address for each forwarded UDP port."""
+        self.closed_udp_ports: set[int] = set()
+        """The ports that not even the `exposed` host gets."""
         self._is_symmetric = is_symmetric
         self._ports: dict[tuple[Address, Address | None], int] = {}
         self._flows: dict[tuple[int, Address, bool], Address] = {}
@@ -53,6 +55,8 @@ class Nat:
 
     def inbound(self, source: Address, port: int, *, is_udp: bool) -> Address | None:
         """Return the private destination of a packet, or None if it is dropped."""
+        if is_udp and port in self.closed_udp_ports:
+            return None
         if self.exposed:
             return self.exposed, port
         if source[0] == self.address:
