@@ -30,6 +30,17 @@ GATEWAY_POOL = IPv4Network("100.64.0.0/12")
 It was the default of `swarm init` until 0.5.0. New clusters record their pool.
 """
 GATEWAY_POOL_PREFIX_LENGTH = 12
+GATEWAY_POOLS = (
+    IPv4Network("240.0.0.0/12"),
+    IPv4Network("10.224.0.0/12"),
+    IPv4Network("10.208.0.0/12"),
+    IPv4Network("172.16.0.0/12"),
+)
+"""A new cluster takes the first of these ranges that its host does not use.
+
+A pool cannot be changed, so it must suit the hosts that join later. The first is reserved address
+space (RFC 1112), because clouds, VPNs and container engines use all private ranges (decision 0119).
+"""
 SHARED_SPACE = IPv4Network("100.64.0.0/10")
 """The shared address space for carrier-grade NAT (RFC 6598)."""
 INGRESS_VNI = 4096

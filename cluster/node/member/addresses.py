@@ -20,20 +20,12 @@ from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.syntax.host_port import host_port, split_host_port
 from cluster.node.storage.config import CONTROL_PORT
 from cluster.node.storage.state_file import MembershipRecord
-from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH
+from dataplane.addressing import GATEWAY_POOL_PREFIX_LENGTH, GATEWAY_POOLS
 
 Interfaces = Mapping[str, tuple[str, ...]]
 """Maps each interface, including loopback, to its IP addresses, the best one first."""
 _ANY_IPV4, _ANY_IPV6 = "0.0.0.0", "::"  # noqa: S104 - the default listen addresses
 _SLAAC_PREFIX_LENGTH = 64
-DEFAULT_GATEWAY_POOLS = tuple(
-    map(ipaddress.IPv4Network, ("240.0.0.0/12", "10.224.0.0/12", "10.208.0.0/12", "172.16.0.0/12"))
-)
-"""A new cluster takes the first of these ranges that its host does not use.
-
-A pool cannot be changed, so it must suit the hosts that join later. The first is reserved address
-space (RFC 1112), because clouds, VPNs and container engines use all private ranges (decision 0119).
-"""
 
 
 def is_ipv6(address: str) -> bool:
@@ -280,7 +272,7 @@ def choose_gateway_pool(
                 f"gateway address pool {requested} overlaps {other}, which is already in use"
             )
         return requested
-    free = [pool for pool in DEFAULT_GATEWAY_POOLS if not any(map(pool.overlaps, taken))]
+    free = [pool for pool in GATEWAY_POOLS if not any(map(pool.overlaps, taken))]
     if not free:
         raise InvalidArgumentError(
             "every default gateway address pool overlaps a network of this host: specify a "

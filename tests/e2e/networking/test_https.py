@@ -15,7 +15,7 @@ from cluster.local import control, whoami
 from cluster.local.control import ControlRequest, send_request_with_socket
 from cluster.local.layout import UNDERLAY_CLIENTS, Layout, LocalNode
 from cluster.model.errors import ClusterError
-from cluster.node.member.addresses import DEFAULT_GATEWAY_POOLS
+from dataplane.addressing import GATEWAY_POOLS
 from dataplane.proxy.client import ProxyClient
 from dataplane.sidecar.privileges import TLS_PROXY
 from dataplane.sidecar.spawn import connect, kill
@@ -129,7 +129,7 @@ def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
     lab.wait_until("requests are counted", lambda: counted in api.call("GET", "/metrics"))
     with pytest.raises(ClusterError, match="is in use"):
         api.call("DELETE", "/secrets/site")
-    output = run_on_host_network(api, IMPOSTOR, TLS_PROXY.user_id, DEFAULT_GATEWAY_POOLS[0])
+    output = run_on_host_network(api, IMPOSTOR, TLS_PROXY.user_id, GATEWAY_POOLS[0])
     assert output == "abstract sockets: 0 processes: 2"  # itself and its init
 
     # A node without the key forwards to one that has it, and the client's address is preserved.

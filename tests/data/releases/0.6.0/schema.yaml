@@ -1878,6 +1878,7 @@ dataplane.access.Access:
 dataplane.addressing:
   GATEWAY_HOSTS: ['range(2, 254)', true, null]
   GATEWAY_POOL: [100.64.0.0/12, true, null]
+  GATEWAY_POOLS: [240.0.0.0/12 10.224.0.0/12 10.208.0.0/12 172.16.0.0/12, true, null]
   GATEWAY_POOL_PREFIX_LENGTH: ['12', true, null]
   INGRESS_HOST: ['254', true, null]
   INGRESS_VNI: ['4096', true, null]
