@@ -109,6 +109,13 @@ class TaskManagerStats:
         "hivewire_worker_containers_restarting",
         "Standalone containers that have exited and wait for a restart by their policy.",
     ] = 0
+    ready: Annotated[
+        Mapping[str, int],
+        "hivewire_worker_ready_replicas",
+        "Replicas on this node that pass their service's `hivewire.ready` command. A service is "
+        "listed if it has that label and a task here.",
+        "service",
+    ] = field(default_factory=dict[str, int])
 
 
 class TaskManager:
@@ -282,6 +289,7 @@ class TaskManager:
         """Start runners for the new tasks of `assignment`, and update the other runners."""
         for task in self._tasks.take(assignment):
             self._start_runner(task)
+        self._tasks.pass_on_ready_commands()
         if any(not self.is_saved(task) for task in assignment.tasks):
             self.saver.hurry()  # a task starts only once it is saved
         if all_policies(assignment) != all_policies(self.saver.saved.assignment):
@@ -371,6 +379,7 @@ class TaskManager:
             sandboxes=self._tasks.sandboxes(),
             phases=self._tasks.phases(),
             open_ports=self._tasks.open_ports(),
+            readiness=self._tasks.readiness(),
             files=frozenset(self.contents),
             is_leaving=self._is_leaving,
             checked_hosts=self._tasks.checked_hosts(),
@@ -548,6 +557,7 @@ class TaskManager:
             plan=self.network.stats(),
             guests=Counter(guest_state(replace(it.task, status=it.status)) for it in guests),
             restarting=sum(is_restarting(it) for it in statuses),
+            ready=self._tasks.ready_counts(),
         )
 
 

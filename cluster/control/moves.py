@@ -23,6 +23,7 @@ from cluster.control.replacement import down_node
 from cluster.control.slots import (
     Slot,
     accepts_traffic,
+    importance,
     is_impaired,
     is_live,
     is_outdated,
@@ -192,7 +193,7 @@ class Moves:
         needs_stand_in = any(accepts_traffic(slot.newest) for slot in waiting)
         busy = sum(self._is_busy(slot, needs_stand_in=needs_stand_in) for slot in others)
         free = spec.update.parallelism - taken - busy
-        return sorted(waiting, key=lambda slot: accepts_traffic(slot.newest))[: max(0, free)]
+        return sorted(waiting, key=lambda slot: importance(slot.newest))[: max(0, free)]
 
     def _is_busy(self, slot: Slot, *, needs_stand_in: bool) -> bool:
         """Return whether a slot counts against the parallelism."""

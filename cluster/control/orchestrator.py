@@ -34,6 +34,7 @@ from cluster.control.slots import (
     SlotKey,
     accepts_traffic,
     all_services,
+    is_ready,
     should_run,
     slots_of,
     stop,
@@ -268,21 +269,20 @@ def _stateful_slot_numbers(
 def _best_first(slots: Iterable[Slot], eligible: EligibleNodes) -> list[Slot]:
     """Return the slots in the order in which a scale-down should keep them.
 
-    Slots that accept traffic come first. Ties are spread over nodes (the first slot of each node,
-    then the second of each, and so on), and then ordered by slot number.
+    Ready slots come first, then those that accept traffic. Ties are spread over nodes (the first
+    slot of each node, then the second of each, and so on), and then ordered by slot number.
     """
-    by_key = list(slots)
-    running = {
-        slot.key
-        for slot in by_key
-        if any(accepts_traffic(t) and eligible.is_reachable(t) for t in slot.tasks)
-    }
-    kept = sorted(by_key, key=lambda slot: slot.key not in running)
+
+    def expendability(slot: Slot) -> tuple[bool, bool]:
+        reachable = [task for task in slot.tasks if eligible.is_reachable(task)]
+        return not any(map(is_ready, reachable)), not any(map(accepts_traffic, reachable))
+
+    kept = sorted(slots, key=expendability)
     seen: Counter[NodeId | None] = Counter()
-    ranked: list[tuple[bool, int, int]] = []
+    ranked: list[tuple[tuple[bool, bool], int, int]] = []
     for position, slot in enumerate(kept):
         node = slot.newest.node
-        ranked.append((slot.key not in running, seen[node], position))
+        ranked.append((expendability(slot), seen[node], position))
         seen[node] += 1
     return [kept[position] for _, _, position in sorted(ranked)]
 

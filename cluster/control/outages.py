@@ -4,7 +4,8 @@ Tasks cannot tell this: updates replace them, and the history keeps only a few. 
 stores the time in the service, where it also survives a change of the leader. `problems` names an
 outage that has lasted too long. No control loop depends on the record.
 
-Invariant: only a replica that serves ends an outage, unless the service no longer needs any.
+Invariant: only a replica that serves ends an outage, unless the service no longer needs any. With
+`hivewire.ready`, that replica must be ready.
 
 Source: `docs/decisions/0058-one-account-of-health.md`.
 """
@@ -15,7 +16,13 @@ from collections.abc import Iterable
 
 from cluster.control.restart import SELF_TERMINATED
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import accepts_traffic, creation_time, has_completed, is_live, slots_of
+from cluster.control.slots import (
+    creation_time,
+    has_completed,
+    is_live,
+    keeps_service_up,
+    slots_of,
+)
 from cluster.model.ids import ServiceId
 from cluster.model.service import OUTAGES, Outage, Service
 from cluster.model.stack.purpose import Purpose
@@ -49,7 +56,7 @@ def decide(
 def _current_outage(snapshot: Snapshot, service: Service, now: float) -> Outage | None:
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
     nodes = EligibleNodes(snapshot)
-    if any(accepts_traffic(task) and nodes.is_reachable(task) for task in tasks):
+    if any(keeps_service_up(task, service.spec) and nodes.is_reachable(task) for task in tasks):
         return None
     outage = service.outage or Outage(now, has_served=any(task.serving_since for task in tasks))
     return outage if _needs_replicas(snapshot, service, has_served=outage.has_served) else None

@@ -44,7 +44,7 @@ _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_S
 """Faults of a service, which every node that proxies its requests may report."""
 _STORAGE_SYMPTOMS = (
     "replica-failed", "replica-restarted", "replica-unhealthy", "replica-slow", "replica-stuck",
-    "service-down", "job-failed", "job-stuck",
+    "service-down", "no-ready-replica", "job-failed", "job-stuck",
 )  # fmt: skip
 """Problems that faulty storage can cause, if their reason is one of `_STORAGE_REASONS`."""
 _STORAGE_REASONS = (Reason.NONE, Reason.EXITED, Reason.UNHEALTHY)

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from cluster.control.constraints import label_of
 from cluster.control.moves import is_displaced
 from cluster.control.scheduler.dry_run import TrialPlacement
-from cluster.control.slots import is_live, is_serving, slots_of
+from cluster.control.slots import is_live, is_ready, is_serving, slots_of
 from cluster.control.stateful import follows_volumes
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Availability, Node, NodeState
@@ -57,6 +57,8 @@ def plan(snapshot: Snapshot, service: Service, now: float) -> dict[TaskId, NodeI
         is_active = node.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
         if is_active and is_serving(task):
             movable[node.id].append(task)
+    for tasks in movable.values():
+        tasks.sort(key=is_ready, reverse=True)  # the last one moves first
     placement = TrialPlacement(snapshot, now)
     targets: dict[TaskId, NodeId] = {}
     while movable and len(targets) < MOVES_MAX:

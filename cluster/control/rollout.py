@@ -27,6 +27,7 @@ from cluster.control.slots import (
     Slot,
     accepts_traffic,
     creation_time,
+    importance,
     is_impaired,
     is_live,
     is_outdated,
@@ -139,7 +140,7 @@ class Rollout:
             pause_s = max(pause_s, self._config.monitor_s)
         taken = sum(not self._is_up(slot, pause_s) for slot in others)
         free = (self._config.parallelism or len(self._slots)) - taken
-        by_urgency = sorted(waiting, key=lambda slot: accepts_traffic(slot.newest))
+        by_urgency = sorted(waiting, key=lambda slot: importance(slot.newest))
         return by_urgency[: max(0, free)]
 
     def _needs_update(self, slot: Slot) -> bool:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from cluster.control.clock import wait_start
 from cluster.model.ids import NodeId, ServiceId
+from cluster.model.node import NodeState
 from cluster.model.service import (
     PortSpec,
     RestartCondition,
@@ -25,6 +26,7 @@ from cluster.model.service import (
 from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import (
+    Readiness,
     Task,
     TaskState,
     TaskStatus,
@@ -131,9 +133,39 @@ def accepts_traffic(task: Task) -> bool:
     """Return whether a task has begun to serve, and is neither stopping nor impaired.
 
     A task that is stopping gets no new connections, although it may run for its whole grace period.
+    Readiness is ignored, because a standby is a working replica.
     """
-    is_withdrawn = not should_run(task) or is_stopping(task.status)
-    return is_serving(task) and not is_withdrawn and not is_impaired(task)
+    return is_in_service(task) and not is_impaired(task)
+
+
+def is_in_service(task: Task) -> bool:
+    """Return whether a task has begun to serve and is not stopping, even if it is impaired."""
+    return is_serving(task) and should_run(task) and not is_stopping(task.status)
+
+
+def is_ready(task: Task) -> bool:
+    """Return whether a task in service was last known to pass its `hivewire.ready` command."""
+    return task.status.readiness.has_passed and is_in_service(task)
+
+
+def has_stale_readiness(task: Task, snapshot: Snapshot) -> bool:
+    """Return whether a task's result of `hivewire.ready` is frozen, because its daemon is away."""
+    node = snapshot.nodes.get(task.node) if task.node else None
+    is_away = node is None or node.state is not NodeState.READY
+    return is_away or task.status.readiness is Readiness.STALE
+
+
+def keeps_service_up(task: Task, spec: ServiceSpec) -> bool:
+    """Return whether a task ends its service's outage, provided that its node is reachable."""
+    return is_ready(task) if spec.settings.ready_command else accepts_traffic(task)
+
+
+def importance(task: Task) -> tuple[bool, bool]:
+    """Return a sort key by which the tasks whose stop affects clients least come first.
+
+    Ready replicas come last, even unhealthy ones, so that a database fails over only once.
+    """
+    return is_ready(task), accepts_traffic(task)
 
 
 def creation_time(task: Task) -> float:

@@ -415,11 +415,14 @@ def _validated_report(report: StatusReport) -> StatusReport:
         raise MalformedMessageError(
             f"invalid task status: only managers can set state {status.state.name}"
         )
-    if max(len(status.message), len(status.error)) > STATUS_TEXT_LENGTH_MAX:
+    if max(map(len, (status.message, status.error, status.ready_error))) > STATUS_TEXT_LENGTH_MAX:
         raise MalformedMessageError("invalid task status: the message or error is too long")
     safe = sanitized_status(status)
-    # Only the message and error may differ, because they can quote the output of a task.
-    if replace(safe, message=status.message, error=status.error) != status:
+    # Only the texts may differ, because they can quote the output of a task.
+    as_sent = replace(
+        safe, message=status.message, error=status.error, ready_error=status.ready_error
+    )
+    if as_sent != status:
         raise MalformedMessageError(
             "invalid task status: the timestamp, PID, restart count or exit code is out of range"
         )

@@ -22,6 +22,7 @@ from msgspec import Meta
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.labels import TrafficSettings
 from cluster.model.service import EndpointMode
+from cluster.model.task import Readiness
 from dataplane.access import IPV4, IPV6, OPEN, Access, of_family
 from dataplane.addressing import Address
 from dataplane.plan import Protocol
@@ -138,6 +139,8 @@ class EndpointRecord:
     """
     open_ports: bytes = b""
     """A bitmap that refines `phase`, and is not signed (`cluster.agent.endpoints.open_ports`)."""
+    readiness: Readiness = Readiness.UNCHECKED
+    """The result of the service's `hivewire.ready` command, in any phase. It is not signed."""
 
     @property
     def is_standalone(self) -> bool:
@@ -154,6 +157,7 @@ class SignedRecord:
     token: bytes
     serves_ipv6: bool = False
     open_ports: bytes = b""
+    readiness: Readiness = Readiness.UNCHECKED
 
 
 _Text = Annotated[str, Meta(max_length=191)]
@@ -173,6 +177,7 @@ class _Wire(msgspec.Struct, array_like=True):
     token: Annotated[bytes, Meta(max_length=64)]
     serves_ipv6: bool = False
     open_ports: Annotated[bytes, Meta(max_length=PORTS_MAX // 8)] = b""
+    readiness: Readiness = Readiness.UNCHECKED
 
 
 class _Body(msgspec.Struct, array_like=True):
@@ -201,7 +206,13 @@ _body_decoder = msgspec.msgpack.Decoder(_Body)
 
 
 def encode(
-    phase: Phase, body: bytes, token: bytes, *, serves_ipv6: bool = False, open_ports: bytes = b""
+    phase: Phase,
+    body: bytes,
+    token: bytes,
+    *,
+    serves_ipv6: bool = False,
+    open_ports: bytes = b"",
+    readiness: Readiness = Readiness.UNCHECKED,
 ) -> bytes:
     """Encode an endpoint record for publication in gossip.
 
@@ -211,8 +222,9 @@ def encode(
         token: The managers' signature of the body.
         serves_ipv6: See `EndpointRecord.serves_ipv6`.
         open_ports: See `EndpointRecord.open_ports`.
+        readiness: See `EndpointRecord.readiness`.
     """
-    return _pack(_Wire(_KIND, phase, body, token, serves_ipv6, open_ports))
+    return _pack(_Wire(_KIND, phase, body, token, serves_ipv6, open_ports, readiness))
 
 
 def decode_untrusted(data: bytes) -> SignedRecord:
@@ -228,7 +240,9 @@ def decode_untrusted(data: bytes) -> SignedRecord:
         raise MalformedRecordError(
             f"invalid endpoint record from another node: type is {wire.kind}, expected {_KIND}"
         )
-    return SignedRecord(wire.phase, wire.body, wire.token, wire.serves_ipv6, wire.open_ports)
+    return SignedRecord(
+        wire.phase, wire.body, wire.token, wire.serves_ipv6, wire.open_ports, wire.readiness
+    )
 
 
 def unpack_untrusted(data: bytes, decoder: msgspec.msgpack.Decoder[_T]) -> _T:

@@ -26,6 +26,7 @@ from cluster.model.label_names import (
     DEVICES_LABEL,
     HTTPS_LABEL,
     JOB_OF_LABEL,
+    READY_LABEL,
     SCHEDULE_LABEL,
     ZONE_LABEL,
 )
@@ -88,6 +89,10 @@ SOCKETCALL_LABEL = "hivewire.allow-socketcall"
 _PREFIX = "hivewire."
 ALLOWED_NAMES_MAX = 100
 REQUESTS_MAX = 1_000_000
+READINESS = Since(3, f"label {READY_LABEL}")
+COMMAND_LENGTH_MAX = 4096
+_ARRAY_START = re.compile(r"\[[^\s\[]")
+"""The start of a JSON array that is not also the start of the shell's `[` or `[[`."""
 _CALLER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,62}}(@[a-z0-9]{{{ID_LENGTH}}})?")
 _VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 _RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
@@ -156,6 +161,21 @@ def _service_name(text: str) -> str | None:
     return text if _CALLER.fullmatch(text) and "@" not in text else None
 
 
+def _command(text: str) -> tuple[str, ...] | None:
+    """Return the arguments in a JSON array, or those that run any other text in a shell."""
+    line = text.strip()
+    if not line or len(line) > COMMAND_LENGTH_MAX:
+        return None
+    try:
+        arguments = msgspec.json.decode(line, type=tuple[str, ...])
+    except UnicodeError:
+        return None
+    except msgspec.MsgspecError:
+        arguments = () if _ARRAY_START.match(line) else ("/bin/sh", "-c", line)
+    has_program = bool(arguments and arguments[0])
+    return arguments if has_program and "\0" not in "".join(arguments) else None
+
+
 def _rate_limit(text: str) -> RateLimit | None:
     match = _RATE.fullmatch(text)
     if match is None or int(match[1]) > REQUESTS_MAX:
@@ -173,6 +193,12 @@ _DESTINATIONS = Syntax(
     _destinations,
 )
 _VOLUME_NAMES = f"{NEAR_VOLUMES_MAX} volume names, separated by commas"
+_COMMAND = Syntax(
+    "A shell command, or a JSON array of a program and its arguments",
+    f'a shell command or a JSON array such as ["/check", "--primary"], of at most '
+    f"{COMMAND_LENGTH_MAX} characters",
+    _command,
+)
 _RATE_LIMIT = Syntax(
     "Requests per second, minute or hour, such as `100/s`, `600/m` or `50/h`",
     f"1 to {REQUESTS_MAX} requests per second, minute or hour, such as 100/s or 10/m",
@@ -385,6 +411,20 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             requires=Requirement.SERIAL_JOB,
         ),
     ] = ""
+    ready_command: Annotated[
+        tuple[str, ...],
+        Label(
+            READY_LABEL,
+            _COMMAND,
+            "Sends new connections to the VIP, ports in ingress mode and HTTPS hostnames only to "
+            "the replicas in which this command succeeds. It runs every second, and never stops a "
+            "task.",
+            default="Every replica that serves gets connections",
+            requires=Requirement.BALANCED_SERVER,
+        ),
+        READINESS,
+    ] = ()
+    """The program and its arguments (see `cluster.model.task.Readiness`)."""
 
     @property
     def stop_delay_s_max(self) -> float:

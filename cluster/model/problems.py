@@ -108,6 +108,12 @@ UNHEALTHY_REMEDY = (
     "one. If the task hangs, restart it with `hivewire service update --force {service}`"
 )
 """The remedy for a replica that is unhealthy, and that its health check does not stop."""
+NOT_READY_REMEDY = (
+    "`hivewire service ps --no-trunc {service}` shows each replica's result. If the command is "
+    "right, read `hivewire service logs {service}`. Otherwise, correct it in deploy.labels, or run "
+    "`hivewire service update --label-add hivewire.ready=COMMAND {service}`, which replaces no task"
+)
+"""The remedy for a service in which no replica passes the command of `hivewire.ready`."""
 RESTART_LOOP_REMEDY = (
     "It keeps restarting, as a server does (`restart: always`). If it is a one-off task that must "
     'not run again, add `restart: "no"` (--restart-condition or deploy.restart_policy.condition: '
@@ -516,6 +522,11 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ),
     ),
     "service-down": (ERROR, "has no replica that serves: {error}", _LOGS),
+    "no-ready-replica": (
+        ERROR,
+        "refuses connections, because all replicas fail hivewire.ready, such as {replica}: {error}",
+        NOT_READY_REMEDY,
+    ),
     "replica-slow": (
         WARNING,
         (

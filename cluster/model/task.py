@@ -10,7 +10,7 @@ from typing import Annotated
 from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.labels import ServiceSettings
+from cluster.model.labels import READINESS, ServiceSettings
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
@@ -92,6 +92,32 @@ class HealthReport:
     """Number of consecutive failed checks that count toward the retry limit."""
     results: tuple[CheckResult, ...] = ()
     """The most recent check results, oldest first."""
+
+
+class Readiness(IntEnum):
+    """The result of a service's `hivewire.ready` command in one replica.
+
+    It is independent of the task's state, health and phase. Load balancers obey it, while DNS and
+    orchestration treat an unready replica like any other. The numbers are part of the formats.
+
+    Source: `docs/decisions/0115-only-load-balancers-obey-readiness.md`.
+    """
+
+    UNCHECKED = 0
+    """The task's node knows of no command for its service."""
+    NOT_READY = 1
+    """The command has failed, or has yet to pass in this process. The task gets no connection."""
+    READY = 2
+    STALE = 3
+    """The command has passed, but no daemon has confirmed that since.
+
+    The task gets new connections only if no other replica is `READY`.
+    """
+
+    @property
+    def has_passed(self) -> bool:
+        """Whether the last known result of the command is a success."""
+        return self in (Readiness.READY, Readiness.STALE)
 
 
 STABLE_RUN_S = 600.0
@@ -195,6 +221,10 @@ class TaskStatus:
     """
     reason: Annotated[Reason, TASK_REASONS] = Reason.NONE
     """The code of `error`."""
+    readiness: Annotated[Readiness, READINESS] = Readiness.UNCHECKED
+    """The result of `hivewire.ready`, or `UNCHECKED` before the first. A flapping one lags."""
+    ready_error: Annotated[str, READINESS] = ""
+    """A summary of that command's output, if it has failed. This is normal for a standby."""
 
 
 def status_for_level(status: TaskStatus, level: int) -> TaskStatus:
@@ -344,6 +374,7 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
         timestamp=min(max(0.0, status.timestamp), TIMESTAMP_S_MAX),
         message=printable(status.message[:STATUS_TEXT_LENGTH_MAX]),
         error=printable(status.error[:STATUS_TEXT_LENGTH_MAX]),
+        ready_error=printable(status.ready_error[:STATUS_TEXT_LENGTH_MAX]),
         exit_code=min(max(-_INT32_MAX, status.exit_code), _INT32_MAX),
         pid=min(max(0, status.pid), _INT32_MAX),
         restarts=min(max(0, status.restarts), _INT32_MAX),
@@ -360,9 +391,14 @@ def is_not_listening(status: TaskStatus) -> bool:
     return status.state is TaskState.RUNNING and status.message.startswith(NOT_LISTENING)
 
 
+def refuses_clients(status: TaskStatus) -> bool:
+    """Return whether a replica does not listen although it should. One that is unready need not."""
+    return is_not_listening(status) and status.readiness is not Readiness.NOT_READY
+
+
 def lacks_declared_port(status: TaskStatus) -> bool:
     """Return whether the status reports a running replica on which a target port is closed."""
-    return is_not_listening(status) and status.message != NOT_LISTENING + ANY_PORT
+    return refuses_clients(status) and status.message != NOT_LISTENING + ANY_PORT
 
 
 def has_process(status: TaskStatus) -> bool:

@@ -12,6 +12,8 @@ OPENING_TIMEOUT_S = 30.0
 """
 FAILURES_MAX = 3
 """Number of failed tasks of one replica after which a client stops waiting for it."""
+READY_WAIT_S = 60.0
+"""Time for which a client waits for a ready replica, once everything else has converged."""
 DEPENDENCY_WAIT_S = 60.0
 """Time for which a service may crash before a client stops waiting for it.
 

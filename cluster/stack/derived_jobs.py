@@ -13,7 +13,7 @@ from cluster.client.specs import CONTAINER, parent_of
 from cluster.compose.fields import IMAGE_LABEL, Json
 from cluster.model.label_names import JOB_OF_LABEL, STACK_LABEL
 
-_INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|attached|schedule).*")
+_INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|ready|attached|schedule).*")
 """Labels that a job inherits. Those of other programs could make a proxy route requests to it."""
 _OWN_NAME = re.compile(r"\{\{\s*\.Service\.Name\s*\}\}")
 

@@ -20,6 +20,7 @@ from cluster.terminal.progress import (
     node_states,
     status_ages,
 )
+from cluster.terminal.ready_wait import unready_lines, wait_until_ready
 from cluster.terminal.service_status import is_one_off, is_scheduled, is_stopping
 from cluster.terminal.service_watch import Failure, ServiceWatch, StatusAges, Verdict
 from cluster.terminal.task_failure import failure_lines
@@ -66,12 +67,14 @@ def wait_until_up(
     Raises:
         ServiceFailedError: If a service fails to start. The message gives the cause, the failed
             task's last log lines, and a remedy.
+        CliError: If, after that, a service with `hivewire.ready` gets no ready replica.
         SystemExit: On Ctrl-C.
     """
     try:
         ages = status_ages(daemon, {"label": [f"{STACK_LABEL}={stack}"]}) if is_unchanged else None
         with progress_display(quiet=quiet) as draw:
             watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names, ages)
+        wait_until_ready(daemon, [it.service for it in watches.values()], quiet=quiet)
     except KeyboardInterrupt:
         text = (
             f"\nOperation continuing in background.\nUse `hivewire stack ps {stack}` to check "
@@ -189,6 +192,10 @@ class StackMonitor:
                 lines += [_headline(watch, failure), *failure_lines(self._daemon, watch, failure)]
                 failed.append(watch.service)
         if failed:
+            # A service that refuses connections may be the reason why its clients have failed.
+            for other in self._watches.values():
+                if other.status.is_converged and other.service not in failed:
+                    lines += unready_lines(other.service, other.tasks)
             raise ServiceFailedError("\n".join(lines), failed)
 
     def _show(self, *, is_final: bool) -> None:

@@ -36,7 +36,7 @@ _STATE_STYLES = {
     ),
 }
 """Color of a state, keyed by its first word."""
-_REPLICAS = re.compile(r"(\d+)/(\d+)(?: \(max .*)?")
+_REPLICAS = re.compile(r"(\d+)/(\d+)(?: \((?:max|\d+ ready\)).*)?")
 
 
 def print_table(fields: Sequence[str], lines: Sequence[Sequence[str]]) -> None:

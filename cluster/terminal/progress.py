@@ -12,6 +12,7 @@ from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.syntax.text import printable
 from cluster.terminal.output import Bar, DrawBars, echo, progress_display
+from cluster.terminal.ready_wait import wait_until_ready
 from cluster.terminal.service_status import BEFORE_RUNNING, ServiceProgress
 from cluster.terminal.service_watch import (
     Failure,
@@ -101,13 +102,15 @@ def wait_until_converged(
 
     Raises:
         CliError: If the update is paused or rolled back, or a task fails permanently or
-            repeatedly. The message includes the last log lines of the failed task.
+            repeatedly. The message includes the last log lines of the failed task. Also if no
+            replica passes the command of `hivewire.ready` in the end.
         SystemExit: On Ctrl-C.
     """
     try:
         ages = status_ages(daemon, {"service": [service_id]}) if is_unchanged else None
         with progress_display(quiet=quiet) as draw:
-            _wait(daemon, service_id, ages, draw, quiet=quiet, is_rollback=is_rollback)
+            service = _wait(daemon, service_id, ages, draw, quiet=quiet, is_rollback=is_rollback)
+        wait_until_ready(daemon, [service], quiet=quiet)
         if not quiet:
             echo(f"verify: Service {service_id} converged")
     except KeyboardInterrupt:
@@ -127,7 +130,7 @@ def _wait(
     *,
     quiet: bool,
     is_rollback: bool,
-) -> None:
+) -> JsonObject:
     watch: ServiceWatch | None = None
     shown: set[str] = set()
     while True:
@@ -149,7 +152,7 @@ def _wait(
         if draw:
             draw(_bars(status, left_s, monitor_s))
         if left_s is not None and left_s <= 0 and not _is_stopping(daemon, service, nodes):
-            return
+            return service
         if not draw and not quiet and (text := _text(status, left_s)) not in shown:
             shown.add(text)  # a crash loop repeats its states
             echo(text)

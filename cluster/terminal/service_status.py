@@ -151,6 +151,14 @@ def is_impaired(task: JsonObject, nodes: Mapping[str, str]) -> bool:
     return is_opening(task, nodes) and task.text("Status.TargetPorts") == "closed"
 
 
+def readiness_text(task: JsonObject) -> str:
+    """Return a task's result of `hivewire.ready`, such as `not ready`, or "" if it has none."""
+    if not task.fields("Status.Readiness"):
+        return ""
+    result = "ready" if task.get("Status.Readiness.Ready") else "not ready"
+    return f"stale: was {result}" if task.get("Status.Readiness.Stale") else result
+
+
 def awaits_storage(task: JsonObject) -> bool:
     """Return whether a task cannot start, because its disk is missing, replaced or hung."""
     has_not_started = task.text("Status.State") in BEFORE_RUNNING

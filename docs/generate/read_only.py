@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree, MapOf
-from cluster.api.http.allowlist import ERROR, HEADLINE, HIDDEN, SUMMARIES, VISIBLE
+from cluster.api.http.allowlist import ERROR, HEADLINE, HIDDEN, SERVICE_LABELS, SUMMARIES, VISIBLE
 from docs.generate.markdown import code_list, paragraph, table
 
 _INTRODUCTION = f"""
@@ -21,6 +21,7 @@ data, and the options of volumes and log drivers are hidden.
 - A field that ends in `.*` is visible with all of its content.
 - The fields of `/events` are the attributes of an event, which also include a container's labels.
   The action of an exec event omits the command.
+- The value of the label `hivewire.ready` is a command, so it is hidden.
 - `docker top` shows no command lines.
 - A field marked (error) can quote hidden fields, so its details are replaced with
   `{HIDDEN}`.
@@ -57,6 +58,6 @@ def _rows(tree: KeyTree, path: str) -> Iterator[tuple[str, str]]:
 
 
 def _field(key: str, tree: KeyTree) -> str:
-    if tree is ANY_KEYS:
+    if tree in (ANY_KEYS, SERVICE_LABELS):
         return f"`{key}.*`"
     return f"`{key}` (error)" if tree in (ERROR, HEADLINE) else f"`{key}`"

@@ -355,7 +355,7 @@ class _Exec:
 def _parse(command: Sequence[str], files: Sequence[TaskFile]) -> list[_Step]:
     steps: list[_Step]
     match tuple(command):
-        case ("sh", "-c", script):
+        case ("sh" | "/bin/sh", "-c", script):
             parts = (shlex.split(part) for part in script.split(";"))
             steps = [step for part in parts if part for step in _parse(part, files)]
         case () | ("sleep", "infinity") | ("exec", "serve", "80"):

@@ -76,15 +76,15 @@ class ResolvedEndpoints:
 def supersede(endpoints: Collection[Endpoint]) -> list[Endpoint]:
     """Return the endpoints, marking those of replaced tasks as draining.
 
-    A task counts as replaced once a later task in the same service slot is healthy and listens. A
+    A task counts as replaced once a later task in the same service slot serves fully. A
     draining endpoint gets no new connections. It keeps its open ones, because this node cannot
     determine whether the old task has stopped or is still finishing requests.
     """
     latest: dict[tuple[ServiceId, str], int] = {}
-    for record in (endpoint.record for endpoint in endpoints):
-        if record.phase is Phase.SERVING:
-            slot = _slot(record)
-            latest[slot] = max(record.allocation, latest.get(slot, 0))
+    for endpoint in endpoints:
+        if endpoint.is_fully_serving:
+            slot = _slot(endpoint.record)
+            latest[slot] = max(endpoint.record.allocation, latest.get(slot, 0))
     return [
         replace(endpoint, record=replace(endpoint.record, phase=Phase.DRAINING))
         if endpoint.record.phase.is_serving

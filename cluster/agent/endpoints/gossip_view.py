@@ -29,6 +29,7 @@ from cluster.endpoint_records.records import (
 from cluster.endpoint_records.tokens import Verifier
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
+from cluster.model.task import Readiness
 from dataplane.affinity import Balancing
 from dataplane.memo import subset
 
@@ -71,7 +72,7 @@ class Endpoint:
     (`traffic.mark_avoided`).
     """
     is_passed_over: bool = False
-    """Whether load balancers skip this task for a healthy one that listens, or for a nearer one."""
+    """Whether load balancers skip this task for a healthier, fresher or nearer one."""
 
     @property
     def is_skipped_by_dns(self) -> bool:
@@ -79,9 +80,20 @@ class Endpoint:
         return self.is_avoided or (self.is_passed_over and self.record.phase is Phase.UNHEALTHY)
 
     @property
+    def is_unready(self) -> bool:
+        """Whether `hivewire.ready` forbids new connections, even as a last resort."""
+        return self.record.readiness is Readiness.NOT_READY
+
+    @property
+    def is_fully_serving(self) -> bool:
+        """Whether the task is healthy, listens and is not unready, and so can replace others."""
+        return self.record.phase is Phase.SERVING and not self.is_unready
+
+    @property
     def is_backend(self) -> bool:
         """Whether load balancers send new connections to this endpoint."""
-        return self.record.phase.is_serving and not (self.is_avoided or self.is_passed_over)
+        is_usable = self.record.phase.is_serving and not self.is_unready
+        return is_usable and not (self.is_avoided or self.is_passed_over)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +135,19 @@ class DecodedRecords:
     """The nodes that respond to this node's gossip only through other nodes."""
     down: Mapping[NodeId, str] = field(default_factory=dict[NodeId, str])
     """The dead nodes whose host does not respond either, with their data path addresses."""
+    recalled: frozenset[NodeId] = frozenset()
+    """The live nodes with records that come from a cache, because current ones are awaited."""
+
+
+def recalled_nodes(current: GossipView, completed: GossipView) -> frozenset[NodeId]:
+    """Return the nodes whose records in some scope of `completed` are not from `current`."""
+    if completed is current:
+        return frozenset()  # the usual case
+    recalled: set[NodeId] = set()
+    for scope, records in completed.records.items():
+        publishers = {record.owner for record in current.records.get(scope, ())}
+        recalled |= {record.owner for record in records} - publishers
+    return frozenset(recalled)
 
 
 def merge_cached(
@@ -449,7 +474,11 @@ class RecordReader:
             if not self.verifier.is_allocated_untrusted(raw.owner, scope, raw.key, *proof):
                 return _Read(raw.value, RejectReason.UNSIGNED, proof)
         record = replace(
-            record, phase=signed.phase, serves_ipv6=signed.serves_ipv6, open_ports=signed.open_ports
+            record,
+            phase=signed.phase,
+            serves_ipv6=signed.serves_ipv6,
+            open_ports=signed.open_ports,
+            readiness=signed.readiness,
         )
         return _Read(raw.value, Endpoint(raw.owner, record), proof)
 

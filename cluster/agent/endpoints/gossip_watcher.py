@@ -26,6 +26,7 @@ from cluster.agent.endpoints.gossip_view import (
     is_cache_confirmed,
     merge_cached,
     only_stranded,
+    recalled_nodes,
     restrict,
     with_absent,
     with_dead,
@@ -279,6 +280,7 @@ class GossipWatcher:
             reader.reading(self.gossip_view, scopes),
             unresponsive=frozenset(unresponsive),
             restarting=restarting,
+            recalled=recalled_nodes(current, self.gossip_view),
             relay_only=frozenset({NodeId(it.node_id) for it in members if it.is_relay_only}),
         )
         self._with_dead = with_dead(

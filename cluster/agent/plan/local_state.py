@@ -10,6 +10,7 @@ from cluster.agent.endpoints.open_ports import OpenPorts, listening_services
 from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import FileId, TaskId
+from cluster.model.task import Readiness
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,8 @@ class LocalState:
     )
     """The hostnames that the health check of each starting task may use."""
     open_ports: OpenPorts = field(default_factory=dict[TaskId, tuple[tuple[str, int], ...]])
+    readiness: Mapping[TaskId, Readiness] = field(default_factory=dict[TaskId, Readiness])
+    """The readiness of the tasks whose service has `hivewire.ready`."""
 
     def tasks_without_listener(self, reading: DecodedRecords) -> Iterator[TaskId]:
         """Yield the tasks that do not listen although they should.
@@ -36,7 +39,11 @@ class LocalState:
         If a service declares no port, only a replica that listens shows that it is a server.
         """
         tasks = self.assignment.tasks
-        closed = [tasks[key] for key, it in self.phases.items() if it is Phase.NOT_LISTENING]
+        closed = [
+            tasks[key]
+            for key, phase in self.phases.items()
+            if phase is Phase.NOT_LISTENING and self.readiness.get(key) is not Readiness.NOT_READY
+        ]
         if closed:
             services = self.assignment.services.values()
             servers = {it.id for it in services if it.endpoint.ports or it.https_port}

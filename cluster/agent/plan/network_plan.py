@@ -159,12 +159,13 @@ def _with_starting_backends(
     """Return the services, with the starting tasks as the backends of those that have none.
 
     Members that are healthy only once they reach each other could otherwise never start. Such a VIP
-    would refuse every connection, so no request fails because of this.
+    would refuse every connection, so no request fails because of this. A service with
+    `hivewire.ready` has no such fallback, because its tasks start unready.
     """
     starting = {
         address: endpoint.record
         for address, endpoint in endpoints.items()
-        if endpoint.record.phase is Phase.STARTING
+        if endpoint.record.phase is Phase.STARTING and not endpoint.is_unready
     }
     if not starting:
         return services

@@ -46,7 +46,9 @@ def _publication(local: LocalState, ports: PortsByTask, *, has_plan: bool) -> Pu
     tasks = (local.assignment.tasks.get(task) for task in local.sandboxes)
     attachments = (a.network for task in tasks if task is not None for a in task.attachments)
     scopes = frozenset({INGRESS_SCOPE, *attachments})
-    values = endpoint_values(local.assignment, _announced_phases(local), ports, local.open_ports)
+    values = endpoint_values(
+        local.assignment, _announced_phases(local), ports, local.open_ports, local.readiness
+    )
     records = {key: value for key, value in values.items() if key.scope in scopes}
     if has_plan:
         for scope in scopes:

@@ -202,6 +202,7 @@ class PlanLoop:
             sandboxes=local.sandboxes,
             phases=local.phases,
             open_ports=local.open_ports,
+            readiness=local.readiness,
             checked_hosts=local.checked_hosts,
             reading=self._watcher.reading,
             taken=without_reservations(self._host_ports.ports, local.assignment),

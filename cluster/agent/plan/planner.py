@@ -6,7 +6,7 @@ The plan is the node's desired network configuration. Invariants:
   cluster member, and its host is up.
 - New connections go only to serving tasks on the nodes that `traffic` selects. If a service slot
   has several such tasks, only the latest receives them. A VIP without any falls back to the tasks
-  that are starting, but a published port does not.
+  that are starting, but a published port does not. No fallback uses an unready task.
 - With the previous plan's `Memo`, only the changed services, ports and sandboxes are planned again.
   The other parts are the identical objects as in that plan, so that consumers can skip them.
 """
@@ -63,7 +63,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.labels import Balance
 from cluster.model.nat import is_translated, needs_tunnel_probe
-from cluster.model.task import Attachment, Task, can_use_ipv6
+from cluster.model.task import Attachment, Readiness, Task, can_use_ipv6
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities, needs_user_namespace
 from dataplane.access import IPV4, IPV6, LOCALHOST
 from dataplane.addressing import Address, endpoint_mac, gateway_subnet, wireguard_address
@@ -119,6 +119,8 @@ class PlanInputs:
     )
     """The hostnames that the health check of each starting task may use."""
     open_ports: OpenPorts = field(default_factory=dict[TaskId, tuple[tuple[str, int], ...]])
+    readiness: Mapping[TaskId, Readiness] = field(default_factory=dict[TaskId, Readiness])
+    """The readiness of the tasks whose service has `hivewire.ready`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +163,8 @@ class _Nodes:
     encryption: WireGuardConfig | None
     underlay: Underlay
     addresses: frozenset[Address]
+    frozen: frozenset[NodeId]
+    """The other nodes whose records may be outdated, because a daemon restarts."""
 
     @cached_property
     def avoided(self) -> frozenset[NodeId]:
@@ -182,6 +186,7 @@ def planned_records(reading: DecodedRecords) -> DecodedRecords:
         stranded_endpoints=reading.stranded_endpoints,
         unresponsive=reading.unresponsive - reading.restarting,
         restarting=reading.restarting,
+        recalled=reading.recalled,
     )
 
 
@@ -345,6 +350,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             ingress_mtu=info.ingress_mtu,
             is_behind_nat=own.is_behind_nat or is_across_nat,
         ),
+        frozen=(reading.restarting | reading.recalled) - {node},
         addresses=_node_addresses(info).union({*reached.values()} - {*tunnels.values()}),
     )
 
@@ -404,7 +410,9 @@ def _local_records(view: PlanInputs) -> dict[str, list[EndpointRecord]]:
     local = defaultdict[str, list[EndpointRecord]](list)
     # A task's names are in the same plan as its sandbox, so that it resolves itself from the start.
     phases = {**dict.fromkeys(view.sandboxes, Phase.STARTING), **view.phases}
-    records = endpoint_records(view.assignment, phases, view.listening, view.open_ports)
+    records = endpoint_records(
+        view.assignment, phases, view.listening, view.open_ports, view.readiness
+    )
     for place, record in records.items():
         local[place.scope].append(record)
     return dict(local)
@@ -452,7 +460,7 @@ def _scope(
         # If a service has no healthy backend, its endpoints on stranded nodes may still serve.
         active = {peer for peer, it in nodes.statuses.items() if it is TrafficStatus.ACTIVE}
         found += [it for it in stranded if it.owner in active]
-        healthy = (it for it in found if it.record.phase is Phase.SERVING)
+        healthy = (it for it in found if it.is_fully_serving)
         served = {it.record.service for it in healthy if it.owner in active}
         found += [
             endpoint
@@ -462,7 +470,14 @@ def _scope(
             and endpoint.record.service not in served
         ]
     return plan_scope(
-        memo, nodes.preferred, name, found, stranded, avoided=nodes.avoided, directory=directory
+        memo,
+        nodes.preferred,
+        name,
+        found,
+        stranded,
+        avoided=nodes.avoided,
+        frozen=nodes.frozen,
+        directory=directory,
     )
 
 

@@ -17,7 +17,7 @@ from ipaddress import IPv4Address
 from cluster.agent.endpoints.conflicts import ResolvedEndpoints, resolve_conflicts, supersede
 from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.agent.endpoints.open_ports import split_by_port
-from cluster.agent.plan.traffic import mark_avoided, prefer_nodes
+from cluster.agent.plan.traffic import mark_avoided, mark_stale, prefer_nodes
 from cluster.endpoint_records.records import PUBLISHED_BY_HOSTNAME, Phase
 from cluster.model.assignment import DirectoryEntry
 from cluster.model.ids import NodeId, ServiceId, TaskId
@@ -31,9 +31,13 @@ GroupKey = tuple[ServiceId, ...]
 PreferredNodes = Mapping[Balance, frozenset[NodeId]]
 """The result of `Balance.preferred_nodes`, for each method that prefers any node."""
 _Members = tuple[
-    list[Endpoint], list[Endpoint], frozenset[NodeId], Mapping[ServiceId, DirectoryEntry]
+    list[Endpoint],
+    list[Endpoint],
+    frozenset[NodeId],
+    frozenset[NodeId],
+    Mapping[ServiceId, DirectoryEntry],
 ]
-"""A group's share of the arguments `endpoints`, `stranded`, `avoided` and `directory`.
+"""A group's share of `endpoints`, `stranded`, `avoided`, `frozen` and `directory`.
 
 Every plan builds one for each service, and an instance of a class would cost several times more.
 """
@@ -74,6 +78,7 @@ def plan_scope(
     stranded: Iterable[Endpoint],
     *,
     avoided: frozenset[NodeId],
+    frozen: frozenset[NodeId],
     directory: Mapping[ServiceId, DirectoryEntry],
 ) -> Scope:
     """Group the endpoints of a scope, resolve their conflicts, and select the backends.
@@ -85,6 +90,7 @@ def plan_scope(
         endpoints: The endpoints that are in use.
         stranded: The endpoints on nodes whose daemon is dead but whose host responds.
         avoided: The nodes that may have failed.
+        frozen: The nodes whose records may be outdated, because a daemon restarts.
         directory: The names and VIP of each service.
     """
     live_by_service = _by_service(endpoints)
@@ -98,8 +104,9 @@ def plan_scope(
             own_stranded += stranded_by_service[service]
         # Pass on only what concerns the group, so that other changes do not plan it again.
         own_avoided = avoided & {it.owner for it in own_live} if avoided else avoided
+        own_frozen = frozen & {it.owner for it in own_live} if frozen else frozen
         own_entries = subset(directory, key) if directory else directory
-        return own_live, own_stranded, own_avoided, own_entries
+        return own_live, own_stranded, own_avoided, own_frozen, own_entries
 
     # Plan each service alone, which also yields its claims.
     services = {*live_by_service, *stranded_by_service, *directory}
@@ -129,8 +136,10 @@ def _by_service(endpoints: Iterable[Endpoint]) -> defaultdict[ServiceId, list[En
 
 
 def _group(members: _Members, preferred: PreferredNodes, network: str) -> Group:
-    received, stranded, avoided, directory = members
-    endpoints = mark_avoided(split_by_port(supersede(received)), avoided)
+    received, stranded, avoided, frozen, directory = members
+    endpoints = split_by_port(supersede(received))
+    endpoints = mark_stale(endpoints, avoided, frozen)
+    endpoints = mark_avoided(endpoints, avoided)
     for balance, nodes in preferred.items():
         endpoints = prefer_nodes(endpoints, balance, nodes)
     everything = (*received, *stranded)

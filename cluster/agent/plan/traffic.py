@@ -18,6 +18,7 @@ from cluster.agent.endpoints.gossip_view import DecodedRecords, Endpoint
 from cluster.endpoint_records.records import Phase
 from cluster.model.ids import NodeId
 from cluster.model.labels import Balance
+from cluster.model.task import Readiness
 
 _IMPAIRED = frozenset({Phase.NOT_LISTENING, Phase.UNHEALTHY})
 
@@ -59,6 +60,45 @@ def with_unreachable(
     }
 
 
+def mark_stale(
+    endpoints: list[Endpoint], avoided: Collection[NodeId], frozen: Collection[NodeId]
+) -> list[Endpoint]:
+    """Return the endpoints, with frozen results of `hivewire.ready` yielding to current ones.
+
+    A node's records do not change while its daemon is away, so its ready replica may have become a
+    standby. That replica is skipped if another one is known to be ready now. If the label was added
+    meanwhile, its replicas have never passed a check, and count as unready.
+
+    Args:
+        endpoints: All task endpoints of one network.
+        avoided: The nodes that may have failed (`TrafficStatus.AVOIDED`).
+        frozen: The nodes whose records may be outdated, because a daemon restarts.
+    """
+    if not any(it.record.readiness for it in endpoints):
+        return endpoints
+    away = {*avoided, *frozen}
+    current = [it for it in endpoints if it.owner not in away]
+    checked = {it.record.service for it in current if it.record.readiness}
+    served = {
+        (endpoint.record.service, endpoint.record.ports)
+        for endpoint in current
+        if endpoint.is_backend and endpoint.record.readiness is Readiness.READY
+    }
+
+    def marked(endpoint: Endpoint) -> Endpoint:
+        record = endpoint.record
+        is_away = endpoint.owner in away
+        if is_away and record.readiness is Readiness.UNCHECKED and record.service in checked:
+            return replace(endpoint, record=replace(record, readiness=Readiness.NOT_READY))
+        is_stale = is_away or record.readiness is Readiness.STALE
+        if is_stale and endpoint.is_backend and (record.service, record.ports) in served:
+            # Not `is_avoided`, which would keep the UDP flows to what is probably a standby.
+            return replace(endpoint, is_passed_over=True)
+        return endpoint
+
+    return list(map(marked, endpoints))
+
+
 def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list[Endpoint]:
     """Return the endpoints, with those that may not answer excluded from load balancing.
 
@@ -76,7 +116,7 @@ def mark_avoided(endpoints: list[Endpoint], avoided: Collection[NodeId]) -> list
     served = {
         (endpoint.record.service, endpoint.record.ports)
         for endpoint in endpoints
-        if endpoint.record.phase is Phase.SERVING and endpoint.owner not in avoided
+        if endpoint.is_fully_serving and endpoint.is_backend and endpoint.owner not in avoided
     }
     return [
         replace(

@@ -57,6 +57,8 @@ class Probe:
     """Consecutive failures that make a task unhealthy."""
     start_period_s: float = 0.0
     start_interval_s: float = START_INTERVAL_S
+    name: str = "Health check"
+    """The start of the message about a timeout."""
 
     @property
     def lenient_s(self) -> float:
@@ -146,9 +148,14 @@ def failure_message(report: HealthReport) -> str:
     last = report.results[-1] if report.results else None
     if last is None or last.has_passed:
         return ""
-    reason = _summary(last.output) or f"exit code {last.exit_code}"
+    reason = failure_reason(last)
     is_over = report.health is Health.UNHEALTHY
     return f"{'dockerexec: unhealthy container' if is_over else 'health check failed'}: {reason}"
+
+
+def failure_reason(result: CheckResult) -> str:
+    """Return a failed check's output as one short, printable line, or else its exit code."""
+    return _summary(result.output) or f"exit code {result.exit_code}"
 
 
 def _summary(output: str) -> str:

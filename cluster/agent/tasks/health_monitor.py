@@ -119,4 +119,4 @@ class HealthChecks:
 
 
 def _too_long(probe: Probe) -> str:
-    return f"Health check exceeded timeout ({probe.timeout_s:g}s)"
+    return f"{probe.name} exceeded timeout ({probe.timeout_s:g}s)"

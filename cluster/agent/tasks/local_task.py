@@ -25,6 +25,7 @@ from cluster.model.task import (
     ANY_PORT,
     NODE_SHUT_DOWN,
     HealthReport,
+    Readiness,
     Task,
     TaskState,
     TaskStatus,
@@ -70,6 +71,8 @@ class LocalTask:
     interruption: str = ""
     """The reason if a host reboot or shutdown stops the task (see `TaskView`); otherwise empty."""
     history: ProcessHistory = ProcessHistory()
+    readiness: Readiness = Readiness.UNCHECKED
+    """The result that load balancers follow. The one in `status` may lag (see `ready_watch`)."""
 
     @property
     def is_outdated(self) -> bool:
@@ -135,7 +138,7 @@ class LocalTask:
             status = replace(status, state=TaskState.SHUTDOWN)
         is_ahead = _progress(self.task.status) < _progress(status)
         # These conditions come and go within one state, so any difference counts.
-        conditions = (is_not_listening, is_stopping, is_unhealthy)
+        conditions = (is_not_listening, is_stopping, is_unhealthy, _readiness)
         has_other_condition = any(it(self.task.status) != it(status) for it in conditions)
         return status if (is_ahead or has_other_condition) and not self.is_outdated else None
 
@@ -189,6 +192,10 @@ def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractS
     if not opened and NET_ADMIN not in granted_capabilities(local.task.spec.options):
         expected = set(declared)  # once it opens one, only those in its history are expected
     return ", ".join(f"{number}/{protocol}" for protocol, number in sorted(expected - found))
+
+
+def _readiness(status: TaskStatus) -> tuple[Readiness, str]:
+    return status.readiness, status.ready_error
 
 
 def _progress(status: TaskStatus) -> tuple[TaskState, int, bool]:

@@ -10,6 +10,7 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 
 from cluster.agent.tasks.local_task import LocalTask, Port, TaskContext, closed_ports
+from cluster.agent.tasks.ready_watch import ReadyWatch
 from cluster.model.task import NOT_LISTENING, Health, is_standalone, is_unhealthy
 from cluster.model.thresholds import OPENING_TIMEOUT_S
 
@@ -27,10 +28,11 @@ OPENING_POLL_S = (0.02, 0.5)
 """Initial and maximum interval for polling a task's listening ports."""
 
 
-async def await_open_ports(context: TaskContext, local: LocalTask) -> None:
+async def await_open_ports(context: TaskContext, local: LocalTask, ready: ReadyWatch) -> None:
     """Withhold traffic until the task listens on its ports, or until a timeout.
 
-    For a replica, the wait only begins once it has passed its health check.
+    For a replica, the wait only begins once it has passed its health check. It ends with the first
+    readiness check, whatever its result, so that an update stops no old task before that.
     """
     clock = asyncio.get_running_loop().time
     missing = declared = context.declared_ports(local.task.id)
@@ -53,6 +55,9 @@ async def await_open_ports(context: TaskContext, local: LocalTask) -> None:
             deadline = min(deadline, clock() + OTHER_PORTS_S)
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, pause_s_max)
+    if local.has_process:
+        ready.start()
+        await ready.wait_for_result()
     if local.has_process and not local.is_draining:
         message = _opened_message(local, declared, missing)
         local.status = replace(local.status, is_opening=False, message=message)

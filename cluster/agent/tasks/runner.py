@@ -34,6 +34,7 @@ from cluster.agent.tasks.local_restart import (
 )
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.opening import await_open_ports
+from cluster.agent.tasks.ready_watch import ReadyWatch
 from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.agent.tasks.state_machine import Failure
 from cluster.agent.tasks.status_reporter import StatusReporter
@@ -88,6 +89,7 @@ class TaskRunner:
         self.local = local
         self._context = context
         self._status = StatusReporter(context, local)
+        self.ready = ReadyWatch(context, local, self.execute)
         self._wake = asyncio.Event()
         self._probed = asyncio.Event()
         self._checks: asyncio.Task[None] | None = None
@@ -125,6 +127,8 @@ class TaskRunner:
             self._status.set_message("started")
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
+        elif local.status.state is TaskState.RUNNING:
+            self.ready.start()
 
     async def _resume(self) -> None:
         try:
@@ -213,6 +217,7 @@ class TaskRunner:
                 local.failure = local.failure or _signal_failure(local.task, end)
         if self._checks is not None:
             self._checks.cancel()
+        self.ready.stop()
         if local.exit is not None:
             self._record_exit(local.exit)
         self._probed.set()
@@ -351,6 +356,8 @@ class TaskRunner:
             self._emit_exit()
         if local.status.is_opening:
             self._context.spawn(self._await_open_ports())
+        elif is_running:
+            self.ready.start()
         level = logging.WARNING if step.error else logging.INFO
         logger.log(
             level,
@@ -566,7 +573,7 @@ class TaskRunner:
         return is_replaced_when_unhealthy(task, self.local.status, settings, self._context.now())
 
     async def _await_open_ports(self) -> None:
-        await await_open_ports(self._context, self.local)
+        await await_open_ports(self._context, self.local, self.ready)
 
     def _awaits_disks(self) -> bool:
         """Return whether a stop should wait for a hung disk, as the replica's next task would."""

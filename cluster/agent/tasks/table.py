@@ -6,6 +6,7 @@ are retained until then.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
@@ -18,7 +19,7 @@ from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ServiceInfo
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.standalone import ProcessHistory
-from cluster.model.task import Task, TaskStatus, is_standalone, slot_name
+from cluster.model.task import Readiness, Task, TaskStatus, is_standalone, slot_name
 from cluster.model.volume import is_at_most_one, is_node_bound, written_volumes
 from dataplane.memo import subset
 
@@ -135,6 +136,26 @@ class TaskTable:
         """Return the endpoint phase (starting, serving or draining) of each reachable task."""
         found = ((task, runner.local.phase) for task, runner in sorted(self.runners.items()))
         return {task: phase for task, phase in found if phase is not None}
+
+    def readiness(self) -> dict[TaskId, Readiness]:
+        """Return the readiness of the tasks whose service has `hivewire.ready`."""
+        return {it.task.id: it.readiness for it in self.local_tasks() if it.readiness}
+
+    def ready_counts(self) -> dict[str, int]:
+        """Return the number of ready replicas of each service with `hivewire.ready`, by name."""
+        counts = Counter[str]()
+        for local in self.local_tasks():
+            if local.readiness and not local.is_deleted:
+                is_serving = local.phase is not None and local.phase.is_serving
+                counts[local.task.service_name] += is_serving and local.readiness is Readiness.READY
+        return counts
+
+    def pass_on_ready_commands(self) -> None:
+        """Give each runner its service's command. The tasks of a removed service keep theirs."""
+        for runner in self.runners.values():
+            service = self.service_of(runner.local.task)
+            if service is not None and isinstance(runner, TaskRunner):
+                runner.ready.set_command(service.settings.ready_command)
 
     def open_ports(self) -> OpenPorts:
         """Return the open ports of the healthy tasks whose phase does not tell them."""

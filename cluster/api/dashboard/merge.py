@@ -126,7 +126,8 @@ def service_tables(
     balance = found.spec.settings.traffic.balance if found else Balance.ROUND_ROBIN
     zones = {key: it.spec.zone for key, it in snapshot.nodes.items()}
     balancers: dict[str, BalancerRow] = {}
-    expected = _with_last_resort(tasks, snapshot)
+    has_readiness = bool(found and found.spec.settings.ready_command)
+    expected = tasks if has_readiness else _with_last_resort(tasks, snapshot)
     for target in targets_of(found.endpoint if found else None):
         by_address = _tasks_by_address(target, expected, snapshot, pool)
         is_narrowed = balance is Balance.CLIENT_IP and target.partition("/")[0] not in set(Protocol)

@@ -14,6 +14,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec import structs
+
 from cluster.api.dashboard.rows import (
     EventRow,
     Level,
@@ -27,9 +29,16 @@ from cluster.api.dashboard.rows import (
 from cluster.api.dashboard.timeline import failures
 from cluster.control.ipam.addresses import capacity
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import SlotKey, accepts_traffic, completed_replicas, slot_key
+from cluster.control.slots import (
+    SlotKey,
+    accepts_traffic,
+    completed_replicas,
+    is_in_service,
+    is_ready,
+    slot_key,
+)
 from cluster.model.access import describe_access
-from cluster.model.ids import NetworkId, NodeId, ServiceId
+from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, Severity, node_name
@@ -42,6 +51,7 @@ from cluster.model.service import (
 )
 from cluster.model.syntax.text import short_image
 from cluster.model.task import (
+    Readiness,
     Task,
     can_use_ipv6,
     fails_checks,
@@ -187,6 +197,36 @@ def task_rows(
     return rows
 
 
+def _with_readiness(
+    rows: Mapping[str, TaskRow], tasks: Mapping[TaskId, Task], away: Collection[str]
+) -> dict[str, TaskRow]:
+    """Return the rows of a service with `hivewire.ready`, showing which replicas are ready.
+
+    Args:
+        rows: The result of `task_rows`.
+        tasks: The same tasks, by ID.
+        away: The IDs of the nodes whose daemon does not run, so that their results are frozen.
+    """
+    checked = [it for it in tasks.values() if is_in_service(it) and rows[it.id].state != "lost"]
+    stale = {it.id for it in checked if it.node in away or it.status.readiness is Readiness.STALE}
+    ready = [task for task in checked if is_ready(task)]
+    # This is the order of preference in `cluster.agent.plan.traffic`.
+    current = [task for task in ready if task.id not in stale] or ready
+    backends = {it.id for it in [*filter(accepts_traffic, current)] or current}
+    changed = {key: structs.replace(row, is_serving=key in backends) for key, row in rows.items()}
+    for task in checked:
+        row = changed[task.id]
+        result = "ready" if is_ready(task) else "not ready"
+        state = result if row.state == "running" else f"{row.state}, {result}"
+        if task.id in stale:
+            level = "warning" if row.level == "ok" else row.level
+            row = structs.replace(row, level=level)
+            state = f"stale: was {state}"
+        problem = row.problem if ready else row.problem or task.status.ready_error
+        changed[task.id] = structs.replace(row, state=state, problem=problem)
+    return changed
+
+
 def _addresses6(addresses: Mapping[str, str], networks: _Networks) -> dict[str, str]:
     """Return the IPv6 counterparts of IPv4 addresses. Both are keyed by network ID."""
     return {
@@ -280,6 +320,8 @@ class ServiceRows:
             now: The current Unix time in seconds.
             problems: The result of `by_object`.
         """
+        restarting = (it.id for it in snapshot.nodes.values() if it.state is NodeState.DISCONNECTED)
+        away = unreachable.union(restarting)
         entries: dict[ServiceId, _Entry] = {}
         for key in snapshot.services.keys() | snapshot.tasks.by_service.keys():
             service = snapshot.services.get(key)
@@ -294,12 +336,17 @@ class ServiceRows:
                 snapshot.certificates,
                 snapshot.networks,
                 nodes,
+                away,
                 health,
             )
             entry = self._entries.get(key)
             if entry is None or entry.inputs != inputs or now >= entry.valid_until:
                 tasks = task_rows(group.values(), snapshot.networks, unreachable, now)
                 row = _service_row(service, snapshot, tasks, now, health) if service else None
+                if service and row and service.spec.settings.ready_command:
+                    tasks = _with_readiness(tasks, group, away)
+                    has_backend = any(it.is_serving for it in tasks.values())
+                    row = row if has_backend else structs.replace(row, ready=0)
                 failed = failures(group.values())
                 entry = _Entry(inputs, _valid_until(failed, now), row, tasks, failed)
             entries[key] = entry

@@ -33,6 +33,8 @@ from cluster.model.task import UNHEALTHY, Attachment, Reason, Task, TaskState, T
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 
+_UNKNOWN_COMMAND = ("unknown",)
+"""Stands for the command of `hivewire.ready`, of which gossip carries only the result."""
 _UNKNOWN = TaskSpec(image="")
 
 
@@ -98,7 +100,7 @@ def _task(owner: NodeId, record: EndpointRecord) -> Task:
         slot=int(slot) if slot.isdecimal() and slot != owner else 0,
         node=owner,
         desired_state=TaskState.SHUTDOWN if record.phase is Phase.DRAINING else TaskState.RUNNING,
-        status=_status_in(record.phase),
+        status=replace(_status_in(record.phase), readiness=record.readiness),
     )
 
 
@@ -139,6 +141,7 @@ def _https_by_service(routes: Iterable[HttpsInfo]) -> dict[ServiceId, Https]:
 def _spec(tasks: Collection[Task], https: Https | None, traffic: TrafficSettings) -> ServiceSpec:
     newest = max(tasks, key=lambda task: task.meta.created_at)
     selected = [task for task in tasks if not is_ended(task.desired_state)]
+    is_checked = any(task.status.readiness for task in selected)
     networks = {a.network: a.aliases for task in tasks for a in task.attachments}
     return ServiceSpec(
         newest.service_name,
@@ -151,7 +154,7 @@ def _spec(tasks: Collection[Task], https: Https | None, traffic: TrafficSettings
         mode=ServiceMode.REPLICATED if newest.slot else ServiceMode.GLOBAL,
         replicas=len({task.slot for task in selected}),
         https=https,
-        settings=ServiceSettings(traffic),
+        settings=ServiceSettings(traffic, ready_command=_UNKNOWN_COMMAND if is_checked else ()),
     )
 
 

@@ -11,6 +11,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address
 from typing import Literal, NamedTuple
 
 from cluster.api.http.lookup import find_task
+from cluster.control.slots import is_ready
 from cluster.model.container import HOST_GATEWAY
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.ids import NetworkId, NodeId, ServiceId
@@ -134,7 +135,14 @@ class Case:
                 zones = {key: node.spec.zone for key, node in self.snapshot.nodes.items()}
                 preferred = self.destination.balance.preferred_nodes(self.source.node, zones)
                 running.sort(key=lambda address: tasks[address].node not in preferred)
+            running.sort(key=lambda address: not is_ready(tasks[address]))
         return {address: tasks[address] for address in running[:REPLICAS_MAX]}
+
+    @property
+    def obeys_readiness(self) -> bool:
+        """Whether the destination is the VIP of a service with `hivewire.ready`."""
+        service = self.destination.service if self.destination else None
+        return bool(self.vip and service and service.spec.settings.ready_command)
 
     @cached_property
     def neighbors(self) -> Mapping[str, Task]:

@@ -14,6 +14,7 @@ from cluster.api.diagnose.evidence import (
     serving,
 )
 from cluster.api.diagnose.messages import ConnectResult, ProbeResult, Step, StepResult
+from cluster.control.slots import is_ready
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.labels import LINK_LOCAL_LABEL, Balance
 from cluster.model.network import MTU_OPTION
@@ -149,6 +150,8 @@ def check_listeners(case: Case, evidence: Evidence) -> Step:
         return Step("listener", _WARNING if is_plausible else _FAILED, text, " ".join(remedies))
     if not target.port:
         return Step("listener", StepResult.SKIPPED, "no port was given")
+    if case.obeys_readiness:  # a standby need not listen
+        closed = [address for address in closed if is_ready(case.replicas[address])]
     if closed and case.destination and case.destination.balance is not Balance.ROUND_ROBIN:
         text, remedy = _closed(case, evidence, closed)
         return Step("listener", _WARNING, f"{text}, which may affect other clients", remedy)

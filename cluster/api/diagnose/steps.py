@@ -6,19 +6,21 @@ The report ends at the first failed step, because the later steps would only rep
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from ipaddress import ip_address, ip_network
 
 from cluster.api.diagnose import path_steps
 from cluster.api.diagnose.case import Case, Destination, display_name
 from cluster.api.diagnose.evidence import Evidence, doctor_error, is_internal, listed, serving
 from cluster.api.diagnose.messages import DnsResult, Step, StepResult
+from cluster.control.slots import has_stale_readiness, is_in_service, is_ready
 from cluster.model.access import guest_caller, may_call
 from cluster.model.container import NodeNetwork
 from cluster.model.ids import NetworkId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, Balance
 from cluster.model.node import NodeState
+from cluster.model.problems import NOT_READY_REMEDY
 from cluster.model.service import ServiceSpec
 from cluster.model.syntax.text import loggable
 from cluster.model.task import Task, TaskState, can_use_ipv6, is_standalone
@@ -206,6 +208,14 @@ def _check_replicas(case: Case, destination: Destination, evidence: Evidence) ->
         text = f"guest {name} is disconnected"
         text += f" ({task.status.error})" if task.status.error else ""
         return Step(check, _FAILED, text, "Start the guest, and attach it again if necessary.")
+    if case.obeys_readiness and (step := _check_readiness(case, name, evidence.source.backends)):
+        return step
+    return _check_backends(case, destination, evidence, check)
+
+
+def _check_backends(case: Case, destination: Destination, evidence: Evidence, check: str) -> Step:
+    """Compare the replicas that get the source's connections with all that run."""
+    name = destination.name
     used, probe = serving(case, evidence.source), evidence.source
     if not used:
         symptom = f"{case.vip} has no backend on node {case.node_name(case.source)}"
@@ -223,6 +233,32 @@ def _check_replicas(case: Case, destination: Destination, evidence: Evidence) ->
     if stale or (is_round_robin and len(used) < len(case.replicas)):
         return Step(check, StepResult.WARNING, text, remedy)
     return Step(check, _OK, text)
+
+
+def _check_readiness(case: Case, name: str, backends: Collection[str]) -> Step | None:
+    """Compare a VIP's backends with the ready replicas. None if readiness explains nothing."""
+    checked = {address: task for address, task in case.replicas.items() if is_in_service(task)}
+    ready = {address: task for address, task in checked.items() if is_ready(task)}
+    if not backends:
+        if ready or not checked:
+            return None
+        task = next(iter(checked.values()))
+        text = f"{case.vip} refuses connections, because no replica of {name} is ready"
+        text += f" ({display_name(task)}: {task.status.ready_error or 'no result yet'})"
+        return Step("vip", _FAILED, text, NOT_READY_REMEDY.format(service=name) + ".")
+    if not checked.keys() >= set(backends):
+        return None
+    used = [checked[address] for address in backends]
+    names = listed(sorted(map(display_name, used)))
+    text = f"{case.vip} leads to {names}; {len(ready)} of {len(checked)} replicas are ready"
+    remedy = f"See `hivewire service ps {name}` and `hivewire node ls`."
+    if stale := [task for task in used if has_stale_readiness(task, case.snapshot)]:
+        text += f", but the daemon of node {case.node_name(stale[0])} has not confirmed that"
+        return Step("vip", StepResult.WARNING, text, remedy)
+    if unready := [task for task in used if not is_ready(task)]:
+        text += f", and {display_name(unready[0])} was last reported as not ready"
+        return Step("vip", StepResult.WARNING, text, remedy)
+    return Step("vip", _OK, text)
 
 
 def _not_running(destination: Destination) -> tuple[str, str]:

@@ -17,7 +17,7 @@ from cluster.api.docker_json.mounts import mount_view
 from cluster.api.docker_json.node_network import NODE_NETWORK_IDS, dns_options_view
 from cluster.api.docker_json.service_defaults import normalized_spec, replace_network_targets
 from cluster.api.docker_json.updates import update_config_view, update_status_view
-from cluster.control.slots import accepts_traffic, completed_replicas
+from cluster.control.slots import accepts_traffic, completed_replicas, has_stale_readiness, is_ready
 from cluster.model.access import AccessPolicy, access_policy, service_names
 from cluster.model.generic_resources import GenericResource
 from cluster.model.https.acme_certificate import AcmeCertificate
@@ -41,6 +41,7 @@ from cluster.state.https import acme_certificates
 from cluster.state.local_images import copies_wanted, live_copies, local_specs
 from cluster.state.sites import serving_problem
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 from dataplane.access import shortened
 
 
@@ -312,7 +313,8 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
     """Return the running, desired and completed task counts of every service, by service ID.
 
     Unlike in Docker, a replica counts as running only while it accepts traffic. Tasks on a node
-    that is down do not count either, because they are being replaced.
+    that is down do not count either, because they are being replaced. With `hivewire.ready`, no
+    replica counts unless one is ready, so that Docker's clients show the outage too.
     """
     up = {n.id for n in snapshot.nodes.values() if n.state is not NodeState.DOWN}
     jobs = {it.id for it in snapshot.services.values() if it.spec.mode.is_job}
@@ -351,11 +353,24 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
             case _:
                 return desired[service.id] - completed[service.id]
 
+    def readiness(service: Service) -> Json:
+        if not service.spec.settings.ready_command:
+            return {}
+        tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+        ready = [task for task in tasks if task.node in up and is_ready(task)]
+        stale = sum(has_stale_readiness(task, snapshot) for task in ready)
+        return {
+            "RunningTasks": running[service.id] if ready else 0,
+            "ReadyTasks": len(ready) - stale,
+            "StaleReadyTasks": stale,
+        }
+
     return {
         service.id: {
             "RunningTasks": running[service.id],
             "DesiredTasks": desired_tasks(service),
             "CompletedTasks": completed[service.id] + len(completed_replicas(snapshot, service)),
         }
+        | readiness(service)
         for service in snapshot.services.values()
     }

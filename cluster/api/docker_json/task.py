@@ -14,6 +14,7 @@ from cluster.api.docker_json.service_view import (
     task_spec_view,
     with_prefix,
 )
+from cluster.control.slots import has_stale_readiness, is_in_service, is_ready
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.node import port_conflicts
 from cluster.model.service import PublishMode, TaskSpec
@@ -25,8 +26,8 @@ from cluster.model.task import (
     can_use_ipv6,
     container_id,
     is_ended,
-    is_not_listening,
     lacks_declared_port,
+    refuses_clients,
     sanitized_status,
 )
 from cluster.state.snapshot import Snapshot
@@ -123,6 +124,15 @@ def _taken_ports(task: Task, snapshot: Snapshot) -> str:
     return names and f"port already in use on this node: {printable(names)}"
 
 
+def _readiness(task: Task, error: str, snapshot: Snapshot) -> Json:
+    """Return the last result of `hivewire.ready`, or nothing for a task that is not checked."""
+    service = snapshot.services.get(task.service)
+    if service is None or not service.spec.settings.ready_command or not is_in_service(task):
+        return {}
+    view: Json = {"Ready": is_ready(task), "Stale": has_stale_readiness(task, snapshot)}
+    return view | {"Err": error} if error else view
+
+
 def _status(task: Task, snapshot: Snapshot) -> Json:
     status = sanitized_status(task.status)  # it can quote untrusted text
     view: Json = {
@@ -130,7 +140,7 @@ def _status(task: Task, snapshot: Snapshot) -> Json:
         "State": state_name(status.state),
         "Message": status.message,
     }
-    closed = status.message if is_not_listening(status) else ""
+    closed = status.message if refuses_clients(status) else ""
     if error := status.error or closed or _taken_ports(task, snapshot):
         view["Err"] = error
     if status.reason:
@@ -139,6 +149,8 @@ def _status(task: Task, snapshot: Snapshot) -> Json:
         view["TargetPorts"] = "closed"
     elif status.is_opening:
         view["TargetPorts"] = "opening"
+    if readiness := _readiness(task, status.ready_error, snapshot):
+        view["Readiness"] = readiness
     if task.node and status.state >= TaskState.STARTING:
         view["ContainerStatus"] = {
             "ContainerID": container_id(task.id),

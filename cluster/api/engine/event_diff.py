@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Generic, Protocol, TypeVar
 
 from cluster.api.docker_json.fields import Json
-from cluster.api.http.allowlist import EVENT_ATTRIBUTES, visible
+from cluster.api.http.allowlist import EVENT_ATTRIBUTES, visible, visible_labels
 from cluster.api.http.filters import Filters
 from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.node import Node, node_name
@@ -114,7 +114,12 @@ def visible_event(event: Event) -> Event:
             attributes[key] = str(visible(value, listed[1]))
     name = event.action.partition(":")[0]
     action = event.action if name == "health_status" else name
-    return replace(event, action=action, attributes=attributes)
+    return replace(
+        event,
+        action=action,
+        attributes=visible_labels(attributes),
+        labels=visible_labels(event.labels),
+    )
 
 
 def selects_cluster_events(filters: Filters) -> bool:

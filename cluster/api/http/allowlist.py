@@ -10,16 +10,22 @@ any field, such as the options of a failed mount, so list it as `ERROR` or `HEAD
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TypeVar
 
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.api.docker_json.request_keys import ANY_KEYS, KeyTree, MapOf
+from cluster.model.label_names import READY_LABEL
 from cluster.model.task import SCHEDULER_REASONS, Reason
+
+_Value = TypeVar("_Value")
 
 HIDDEN = "(details require the admin role)"
 ERROR = KeyTree()
 """Marks an error message, which is replaced according to the field `Reason` next to it."""
 HEADLINE = KeyTree()
 """Marks a message of the form `TEXT` or `TEXT: ERROR`, whose `TEXT` quotes only listed fields."""
+SERVICE_LABELS = KeyTree()
+"""Marks a service's labels, which are visible except for the command in `hivewire.ready`."""
 SUMMARIES: Mapping[str, str] = {
     Reason.IMAGE: "image not available",
     Reason.DISK_FULL: "no space for the image",
@@ -67,8 +73,8 @@ _TASK_SPEC = _tree(
     Networks=_ATTACHMENT, LogDriver=_tree("Name"),
 )  # fmt: skip
 _SERVICE_SPEC = _tree(
-    "Name", "Labels Mode", TaskTemplate=_TASK_SPEC, UpdateConfig=_UPDATE, RollbackConfig=_UPDATE,
-    Networks=_ATTACHMENT, EndpointSpec=_ENDPOINT_SPEC,
+    "Name", "Mode", Labels=SERVICE_LABELS, TaskTemplate=_TASK_SPEC, UpdateConfig=_UPDATE,
+    RollbackConfig=_UPDATE, Networks=_ATTACHMENT, EndpointSpec=_ENDPOINT_SPEC,
 )  # fmt: skip
 _CERTIFICATE = "Hostname State ExpiresAt RetryAt"
 _PROBLEM = _tree("Kind Severity Subject Remedy Reason", Cause=HEADLINE)
@@ -82,7 +88,8 @@ _SERVICE = _object(
 _TASK = _object(
     "ServiceID Slot NodeID DesiredState", "Labels JobIteration GenericResources", Spec=_TASK_SPEC,
     Status=_tree(
-        "Timestamp State Message Reason TargetPorts", "ContainerStatus PortStatus", Err=ERROR
+        "Timestamp State Message Reason TargetPorts", "ContainerStatus PortStatus", Err=ERROR,
+        Readiness=_tree("Ready Stale", Err=ERROR),
     ),
     NetworksAttachments=_tree("Addresses", Network=_object("", "Spec DriverState IPAMOptions")),
 )  # fmt: skip
@@ -228,18 +235,29 @@ def visible(value: object, tree: KeyTree, reason: str = "") -> object:
     """
     if tree is ANY_KEYS:
         return value
+    if tree is SERVICE_LABELS:
+        return visible_labels(as_object(value) or {})
     if (items := as_list(value)) is not None:
         return [visible(item, tree) for item in items]
     if (fields := as_object(value)) is not None:
         code = str(fields.get("Reason") or fields.get("reason") or "")
         listed = ((key, tree.child(key)) for key in fields)
         return {key: visible(fields[key], child[1], code) for key, child in listed if child}
+    return _visible_scalar(value, tree, reason)
+
+
+def _visible_scalar(value: object, tree: KeyTree, reason: str) -> object:
     if tree is ERROR:
         return _redacted(str(value), reason)
     if tree is HEADLINE:
         text, separator, error = str(value).partition(": ")
         return text + separator + _redacted(error, reason)
     return value
+
+
+def visible_labels(labels: Mapping[str, _Value]) -> dict[str, _Value | str]:
+    """Return labels with the value of `hivewire.ready` hidden, like every other command."""
+    return {key: HIDDEN if key == READY_LABEL else value for key, value in labels.items()}
 
 
 def _redacted(error: str, reason: str) -> str:

@@ -18,6 +18,7 @@ import re2
 
 from cluster.api.docker_json.fields import as_list, as_object
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.label_names import READY_LABEL
 
 VALUES_MAX = 4096
 """The maximum number of values per filter key. Each may be compared with every listed object."""
@@ -44,6 +45,9 @@ class Filters:
     """The validated filters of a request. A key without values matches every object."""
 
     def __init__(self, selected: Mapping[str, tuple[str, ...]]) -> None:
+        # A match would confirm a guess of the command, which read-only users must not learn.
+        if any(it.startswith(f"{READY_LABEL}=") for it in selected.get("label", ())):
+            raise InvalidArgumentError(f"invalid filter: select label {READY_LABEL} by name only")
         self._values_by_key = selected
         self._patterns: dict[str, Pattern] = {}
 

@@ -107,6 +107,10 @@ def _row(item: JsonObject, *, full: bool) -> dict[str, str]:
         note = f" ({done}/{total} completed)"
     elif done := item.number("ServiceStatus.CompletedTasks"):
         note = f" ({done}/{desired} completed)"
+    if item.get("ServiceStatus.ReadyTasks") is not None:
+        stale = item.number("ServiceStatus.StaleReadyTasks")
+        unconfirmed = f", {stale} stale" if stale else ""
+        note += f" ({item.number('ServiceStatus.ReadyTasks')} ready{unconfirmed})"
     return {
         "ID": short(item.text("ID"), full=full),
         "Name": item.text("Spec.Name"),

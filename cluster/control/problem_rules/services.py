@@ -18,7 +18,13 @@ from cluster.control.problem_rules.replicas import (
     replica_problems,
 )
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import accepts_traffic, creation_time, exited_replicas, should_run
+from cluster.control.slots import (
+    creation_time,
+    exited_replicas,
+    is_in_service,
+    keeps_service_up,
+    should_run,
+)
 from cluster.control.volumes.hidden_data import is_unmounted
 from cluster.model.container import MountKind
 from cluster.model.faults import Fault, FaultKind, safe_identifier
@@ -74,7 +80,9 @@ def service_problems(
         service, replicas, snapshot, seen, unreachable, is_down=bool(outage)
     ):
         by_kind.setdefault(found.kind, []).append(found)
-    if outage and outage.has_served:
+    unready = _unready_tasks(service, replicas, unreachable) if outage else []
+    yield from _readiness_problems(service, unready, snapshot)
+    if outage and outage.has_served and not unready:
         by_kind.pop("replica-slow", None)  # only a first start may be merely slow
         if not _is_outage_explained(by_kind, replicas, snapshot):
             yield _outage_problem(service, snapshot)
@@ -111,10 +119,32 @@ def _overdue_outage(
 ) -> Outage | None:
     """Return a service's outage, if that has lasted longer than is normal during a change."""
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS)
-    if any(accepts_traffic(task) and task.node not in unreachable for task in tasks.values()):
+    reachable = (task for task in tasks.values() if task.node not in unreachable)
+    if any(keeps_service_up(task, service.spec) for task in reachable):
         return None
     outage = service.outage or tasks.derive(estimated_outage)
     return outage if outage and elapsed_s(outage.since, now) > CHANGE_TIMEOUT_S else None
+
+
+def _unready_tasks(
+    service: Service, replicas: Iterable[Replica], unreachable: frozenset[str]
+) -> list[Task]:
+    """Return the tasks that only `hivewire.ready` withholds, given that a service has an outage."""
+    if not service.spec.settings.ready_command:
+        return []
+    tasks = (replica.task for replica in replicas)
+    return [task for task in tasks if is_in_service(task) and task.node not in unreachable]
+
+
+def _readiness_problems(
+    service: Service, unready: list[Task], snapshot: Snapshot
+) -> Iterator[Problem]:
+    """Yield one problem for all `unready` tasks, if any, with the output of one of them."""
+    if not unready:
+        return
+    task = min(unready, key=lambda it: (not it.status.ready_error, it.slot))
+    error = task.status.ready_error or "no result yet"
+    yield _of_service("no-ready-replica", service, replica=_located(task, snapshot), error=error)
 
 
 def _is_outage_explained(

@@ -46,6 +46,10 @@ class Requirement(Enum):
         "needs a load balancer: give the service a VIP, a port in ingress mode or an HTTPS "
         "hostname, or remove the label"
     )
+    BALANCED_SERVER = (
+        "needs a service in endpoint mode vip that is not a job, and has an overlay network, a "
+        "port in ingress mode or an HTTPS hostname: change the service, or remove the label"
+    )
     SCHEDULE = "needs a cron expression in the label hivewire.schedule"
     SERIAL_JOB = "applies only to replicated jobs that run one task at a time: remove the label"
 

@@ -21,6 +21,7 @@ from tests.simulation.simulator.random_faults.workloads import (
     keys,
     nodes,
     races,
+    readiness,
     services,
     stateful,
     updates,
@@ -68,6 +69,7 @@ def test_short_lived_services_and_containers_have_their_outcomes(world: World) -
     actions = (
         services.deploy_and_remove,
         services.constrain,
+        readiness.switch_over,
         containers.run_container,
         stateful.move_shard,
         stateful.rename_stateful_service,

@@ -39,7 +39,7 @@ from cluster.node.member.addresses import Interfaces
 from cluster.node.member.host_system import DataPlane
 from cluster.node.member.https_proxy import HttpsProxy
 from cluster.node.storage.state_file import Host, MembershipRecord
-from cluster.runtime.base import RunSpec, Runtime, TaskRuntimeError, ignore
+from cluster.runtime.base import Exec, ExecSpec, RunSpec, Runtime, TaskRuntimeError, ignore
 from cluster.runtime.eviction import sample_disk
 from cluster.runtime.start_errors import error_reason
 from cluster.volumes.mounts import ImageFiles, TaskMounts
@@ -51,6 +51,7 @@ from dataplane.kernel.guests.tunnels import GuestTunnels
 from dataplane.plan import NodePlan, Sandbox
 from tests.fakes.dataplane import RoutingDriver
 from tests.fakes.runtime import MemoryRuntime
+from tests.simulation.simulator.specs import READY_COMMAND
 from tests.simulation.simulator.system.network import LOOPBACK, Address, Kind, Packet
 
 if TYPE_CHECKING:
@@ -122,6 +123,8 @@ class SimulatedRuntime(MemoryRuntime):
         super().__init__(clock_ns=time.time_ns)
         self.mounts: TaskMounts | None = None
         self.ignores_stop_signals = False
+        self.primaries: set[str] = set()
+        """The IDs of the tasks in which `READY_COMMAND` succeeds. A new process is a standby."""
         self._machine = machine
         self._started: dict[str, RunSpec] = {}
 
@@ -157,6 +160,7 @@ class SimulatedRuntime(MemoryRuntime):
         is_new = run_spec.task_id not in self._started
         if is_new:
             await self._mount(run_spec)
+        self.primaries.discard(run_spec.task_id)
         pid = await super().start(run_spec, sandbox)
         self._started[run_spec.task_id] = run_spec
         if is_new and self._machine.is_on:
@@ -167,6 +171,12 @@ class SimulatedRuntime(MemoryRuntime):
             for observer in world.start_observers:
                 observer(self._machine, run_spec)
         return pid
+
+    async def execute(self, run_spec: RunSpec, spec: ExecSpec) -> Exec:
+        if spec.command[-1] == READY_COMMAND:
+            script = "true" if run_spec.task_id in self.primaries else "echo standby; exit 1"
+            spec = ExecSpec(("sh", "-c", script))
+        return await super().execute(run_spec, spec)
 
     async def stop(
         self,

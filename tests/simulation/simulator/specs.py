@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 CONTAINER = {"Image": "host", "Cmd": ["sleep", "infinity"]}
+READY_COMMAND = "is-primary"
+"""Succeeds in the tasks of `SimulatedRuntime.primaries`."""
 
 
 def service_spec(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from cluster.model.errors import InvalidArgumentError
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
 from cluster.model.labels import (
     NETWORK_LABELS,
     NODE_LABELS,
@@ -17,6 +20,7 @@ from cluster.model.labels import (
     read_settings,
     reject_service_labels,
 )
+from cluster.model.protocol_level import check_features
 from cluster.model.service import ServiceMode, ServiceSpec, TaskSpec, check_label_requirements
 from cluster.model.syntax.label_values import declared_labels
 
@@ -34,8 +38,8 @@ def test_each_label_is_declared_once() -> None:
 
 @pytest.mark.parametrize("label", SETTINGS)
 def test_malformed_value_is_rejected_with_the_name_of_the_label(label: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=f"invalid label {label} '!': expected ."):
-        read_settings({label: "!"})
+    with pytest.raises(InvalidArgumentError, match=rf"invalid label {label} '\[!': expected ."):
+        read_settings({label: "[!"})
 
 
 @pytest.mark.parametrize("label", SETTINGS)
@@ -57,3 +61,36 @@ def test_derived_job_is_rejected_if_its_tasks_could_write_at_the_same_time() -> 
     check_label_requirements(spec, has_overlay=False)
     with pytest.raises(InvalidArgumentError, match="one task at a time"):
         check_label_requirements(replace(spec, concurrency_max=2), has_overlay=False)
+
+
+@pytest.mark.parametrize(
+    ("text", "command"),
+    [
+        ("test -e /primary", ("/bin/sh", "-c", "test -e /primary")),
+        ('[ "$ROLE" = primary ]', ("/bin/sh", "-c", '[ "$ROLE" = primary ]')),
+        ("[[ -e /primary ]]", ("/bin/sh", "-c", "[[ -e /primary ]]")),
+        (' [ "/check", "a b" ]\n', ("/check", "a b")),
+    ],
+)
+def test_ready_command_is_a_shell_line_or_a_json_array(text: str, command: tuple[str, ...]) -> None:
+    assert read_settings({"hivewire.ready": text}).ready_command == command
+
+
+@pytest.mark.parametrize(
+    "text", ["", " ", "[]", '[""]', "['/check']", '["/check", 1]', '["\\u0000"]', "a\0", "a" * 5000]
+)
+def test_ready_command_that_could_never_run_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidArgumentError, match="expected a shell command or a JSON array"):
+        read_settings({"hivewire.ready": text})
+
+
+@given(st.text() | st.text('[]",\\ua0 '))
+def test_any_ready_command_is_parsed_or_rejected(text: str) -> None:
+    with suppress(InvalidArgumentError):
+        assert read_settings({"hivewire.ready": text}).ready_command[0]
+
+
+def test_ready_command_is_rejected_while_a_node_runs_the_previous_release() -> None:
+    spec = ServiceSpec("db", TaskSpec("host"), settings=read_settings({"hivewire.ready": "true"}))
+    with pytest.raises(FailedPreconditionError, match=r"does not support label hivewire\.ready"):
+        check_features(spec, 2)

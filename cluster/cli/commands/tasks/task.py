@@ -10,7 +10,7 @@ from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
 from cluster.terminal.options import client, format_option, list_options
 from cluster.terminal.output import Table, ago, image_name, short, show, show_objects
-from cluster.terminal.service_status import slot_of
+from cluster.terminal.service_status import readiness_text, slot_of
 from cluster.terminal.values import filters as parse_filters
 
 _HEADERS = {
@@ -78,16 +78,20 @@ def _name(item: JsonObject, services: Mapping[str, JsonObject]) -> tuple[str, in
 def _row(item: JsonObject, name: str, nodes: Mapping[str, str], *, full: bool) -> dict[str, str]:
     node_id = item.text("NodeID")
     error = item.text("Status.Err")
+    if full and not error:  # a standby fails its readiness check, which is no fault
+        error = item.text("Status.Readiness.Err")
     if error and not full and len(error) > _ERROR_LENGTH_MAX:
         error = error[: _ERROR_LENGTH_MAX - 1] + "…"
     state = item.text("Status.State").capitalize()
+    readiness = readiness_text(item)
+    note = f" ({readiness})" if readiness else ""
     return {
         "ID": short(item.text("ID"), full=full),
         "Name": name,
         "Image": image_name(item.text("Spec.ContainerSpec.Image"), full=full),
         "Node": nodes.get(node_id, node_id),
         "DesiredState": item.text("DesiredState").capitalize(),
-        "CurrentState": f"{state} {ago(item.text('Status.Timestamp')).lower()}".strip(),
+        "CurrentState": f"{state} {ago(item.text('Status.Timestamp')).lower()}".strip() + note,
         "Error": f'"{error}"' if error else "",
         "Ports": ", ".join(
             f"*:{p.number('PublishedPort')}->{p.number('TargetPort')}/{p.text('Protocol')}"

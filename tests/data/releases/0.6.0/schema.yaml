@@ -580,6 +580,7 @@ cluster.endpoint_records.records._Wire:
   kind: [int at 0, false, null]
   open_ports: [bytes(max_length=6) at 5 = b'', true, null]
   phase: [Phase at 1, false, null]
+  readiness: ['Readiness at 6 = <Readiness.UNCHECKED: 0>', true, null]
   serves_ipv6: [bool at 4 = False, true, null]
   token: [bytes(max_length=64) at 3, false, null]
 cluster.images.catalog.Entry:
@@ -1002,6 +1003,7 @@ cluster.model.label_names:
   CONTAINER_NAME_LABEL: [com.docker.stack.container-name, true, null]
   DEVICES_LABEL: [hivewire.devices, true, null]
   HTTPS_LABEL: [hivewire.https, true, null]
+  READY_LABEL: [hivewire.ready, true, null]
   SCHEDULE_LABEL: [hivewire.schedule, true, null]
   STACK_LABEL: [com.docker.stack.namespace, true, null]
   ZONE_LABEL: [zone, true, null]
@@ -1050,6 +1052,7 @@ cluster.model.labels.ServiceSettings:
   job_of: [str = '', true, 0]
   near_volumes: [vartuple(str) = (), true, 0]
   node_bound: [bool | none = None, true, 0]
+  ready_command: [vartuple(str) = (), true, 3]
   replacement_delay_s: [float | none = None, true, 0]
   schedule: [str = '', true, 0]
   schedule_timezone: [str = 'UTC', true, 0]
@@ -1410,6 +1413,11 @@ cluster.model.task.LogOptions:
 cluster.model.task.LogStream:
   STDERR: ['''stderr''', false, null]
   STDOUT: ['''stdout''', false, null]
+cluster.model.task.Readiness:
+  NOT_READY: ['1', false, null]
+  READY: ['2', false, null]
+  STALE: ['3', false, null]
+  UNCHECKED: ['0', false, null]
 cluster.model.task.Reason:
   BIND_SOURCE: ['''bind-source''', false, null]
   CONSTRAINTS: ['''constraints''', false, null]
@@ -1487,6 +1495,8 @@ cluster.model.task.TaskStatus:
   is_opening: [bool, true, 0]
   message: [str, true, 0]
   pid: [int, true, 0]
+  readiness: [Readiness, true, 3]
+  ready_error: [str, true, 3]
   reason: [Reason, true, 2]
   restarts: [int, true, 0]
   run: [int, true, 0]

@@ -42,7 +42,7 @@ from cluster.model.service import (
     VirtualAddress,
 )
 from cluster.model.standalone import GuestKind, GuestSpec
-from cluster.model.task import Attachment, Task, TaskState, TaskStatus
+from cluster.model.task import Attachment, Readiness, Task, TaskState, TaskStatus
 from cluster.model.thresholds import RECENT_S
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
@@ -345,3 +345,27 @@ def test_dual_stack_addresses_are_shown_except_for_guests() -> None:
         ("running", {NET: "fd00::1"}),
         ("connected", {}),
     ]
+
+
+@pytest.mark.parametrize(
+    ("results", "states", "used"),
+    [
+        ((Readiness.READY, Readiness.NOT_READY), ["ready", "not ready"], [True, False]),
+        ((Readiness.STALE, Readiness.READY), ["stale: was ready", "ready"], [False, True]),
+        ((Readiness.STALE, Readiness.NOT_READY), ["stale: was ready", "not ready"], [True, False]),
+        ((Readiness.NOT_READY, Readiness.NOT_READY), ["not ready", "not ready"], [False, False]),
+    ],
+)
+def test_rows_show_who_is_ready(
+    results: tuple[Readiness, ...], states: list[str], used: list[bool]
+) -> None:
+    records = [
+        ("net", objects.B, replace(objects.record(number), readiness=result))
+        for number, result in enumerate(results, start=2)
+    ]
+    rows = ServiceRows()
+    update(rows, worker_snapshot(objects.info(), Assignment(), records))
+    assert [it.state for it in rows.tasks.values()] == states
+    assert [it.is_serving for it in rows.tasks.values()] == used
+    (service,) = rows.services.values()
+    assert (service.level, service.ready) == (("ok", 2) if any(used) else ("critical", 0))

@@ -20,8 +20,10 @@ from cluster.api.diagnose.messages import (
 )
 from cluster.api.diagnose.steps import check_network, explain
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
+from cluster.model.labels import ServiceSettings
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import NodeState
+from cluster.model.task import Readiness
 from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
 from tests.unit.api.diagnose.two_stacks import REPLICA, SHOP, VIP, A, case_for, cluster
@@ -122,3 +124,30 @@ def test_only_replica_may_resolve_its_service_to_itself() -> None:
     probe = ProbeResult(dns=DnsResult(0, (REPLICA,)), backends=(REPLICA,))
     steps = explain(resolve_case(cluster(), "shop_db", Target("db")), Evidence(probe))
     assert [it.result for it in steps if it.check == "dns"] == [StepResult.OK]
+
+
+@pytest.mark.parametrize(
+    ("readiness", "backends", "result", "text"),
+    [
+        (Readiness.READY, (REPLICA,), StepResult.OK, "1 of 1 replicas are ready"),
+        (Readiness.STALE, (REPLICA,), StepResult.WARNING, "has not confirmed that"),
+        (Readiness.NOT_READY, (REPLICA,), StepResult.WARNING, "last reported as not ready"),
+        (Readiness.NOT_READY, (), StepResult.FAILED, "is ready (shop_db.1: standby)"),
+    ],
+)
+def test_vip_is_explained_by_readiness(
+    readiness: Readiness, backends: tuple[str, ...], result: StepResult, text: str
+) -> None:
+    snapshot = cluster()
+    replica = case_for("db").replicas[REPLICA]
+    service = snapshot.services[replica.service]
+    spec = replace(service.spec, settings=ServiceSettings(ready_command=("check",)))
+    services = {**snapshot.services, service.id: replace(service, spec=spec)}
+    status = replace(replica.status, readiness=readiness, ready_error="standby")
+    report = ReportStatus(replica.id, replica.node, status)
+    snapshot = apply(replace(snapshot, services=services), [report], 1000)
+    probe = ProbeResult(dns=DnsResult(0, (VIP,)), backends=backends)
+    steps = explain(resolve_case(snapshot, "shop_web", Target("db")), Evidence(probe))
+    (step,) = (it for it in steps if it.check == "vip")
+    assert step.result is result
+    assert text in step.text

@@ -261,6 +261,19 @@ async def test_no_canary_reaches_a_worker(backend: MemoryBackend) -> None:
         assert await canaries(worker, paths, {}) == set()
 
 
+async def test_ready_command_is_hidden_and_no_filter_confirms_it(api: Caller) -> None:
+    spec = service_spec("db") | {"EndpointSpec": {"Ports": [{"TargetPort": 5432}]}}
+    await api.post("/services/create", spec | {"Labels": {"hivewire.ready": "CANARY.ready"}}, 201)
+    assert "CANARY.ready" in await read(api, "/services/db", {})
+    for target in ("/services/db", f"/services?filters={filters(label=['hivewire.ready'])}"):
+        shown = await read(api, target, READER)
+        assert "hivewire.ready" in shown
+        assert "CANARY.ready" not in shown
+    for route in ("/services", "/tasks", "/events"):
+        guess = filters(label=["hivewire.ready=CANARY.ready"])
+        assert "by name only" in await read(api, f"{route}?filters={guess}", READER)
+
+
 async def test_event_filters_confirm_no_hidden_value(
     manager: Caller, backend: MemoryBackend
 ) -> None:
