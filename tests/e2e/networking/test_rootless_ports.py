@@ -17,6 +17,7 @@ from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.e2e.networking.port_clients import PROTOCOLS, expect, hivewire_at, publish
+from tests.e2e.networking.primaries import PORT, Primaries, answers_on_open_flows, expect_answers
 from tests.support.daemon_logs import kept_on_failure
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
 from tests.unit.dataplane.proxy.authority import authority
@@ -123,3 +124,20 @@ def test_rootless_node_routes_paths(node: tuple[int, Path], tmp_path: Path) -> N
     assert list(socket.parent.rglob("proxy-1.sock")), "no worker process runs"
     # Consecutive connections go to different processes.
     assert [status(it) for it in ("/api", "/api", "/x", "/x")] == ["2 200"] * 2 + ["2 404"] * 2
+
+
+def test_rootless_node_follows_the_primary(node: tuple[int, Path]) -> None:
+    host, socket = node
+    hivewire_at(socket, "swarm", "init", "--advertise-addr", IPV4[0])
+    db = Primaries()
+    hivewire_at(socket, "service", "create", *db.create_arguments())
+    db.wait_until_checked(socket)
+
+    def switch_to(primary: str) -> None:
+        db.promote(primary)
+        expect_answers(host, [(it, "", IPV4[0], PORT) for it in PROTOCOLS], primary)
+
+    switch_to("db-1")
+    flows = answers_on_open_flows(host, IPV4[0], lambda: switch_to("db-2"))
+    assert flows == ["db-1", "db-2", "db-1"]
+    switch_to("")
