@@ -57,7 +57,10 @@ TO_INSIDE = f"oifgroup {INSIDE_GROUP}"
 TO_OUTSIDE = f"oifgroup != {INSIDE_GROUP}"
 TO_SANDBOX = f"{TO_INSIDE} oifname != {TUNNEL}"
 CHECK_PRIORITY = -160
-"""Priority of the prerouting chains between those of `flush_guard`: after conntrack, before mangle.
+"""Priority of egress policies, between `flush_guard`'s chains: after conntrack, before mangle."""
+PRESENCE_PRIORITY = -198
+"""Priority of `presence_block`. It leaves the lowest one for NAT to `flush_guard`, because the
+kernel skips the NAT chains after the first that translates.
 """
 FORWARD_PRIORITY = -5
 """Priority of the forward chain. Hosts use 0, where their chains would see the guard's mark."""
@@ -65,7 +68,12 @@ SNAT_PORTS = range(32768, 61000)
 """Linux's default ephemeral ports. hivewire never assigns one of them as a published port."""
 
 _TO_CLUSTER_PORT = f"{FROM_SANDBOX} meta l4proto . th dport @cluster_ports"
-_CLAMP_MSS = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
+_HAS_MSS = "tcp flags & (syn | rst) == syn"
+_CLAMP_MSS = (
+    f"oifname {TUNNEL} tcp option maxseg size set rt mtu",
+    # The host announces the MSS of a narrow uplink, and so does not depend on ICMP.
+    f"{FROM_INSIDE} {TO_OUTSIDE} tcp option maxseg size set rt mtu",
+)
 _TCP_HEADERS_BYTES = {4: 40, 6: 60}
 _BRIDGES_MAX = 65_535
 # Reset connections to a sandbox that no longer exists, so that they do not hang.
@@ -164,6 +172,13 @@ def own_subnet(base: Base, family: Family) -> Prefix:
 
 DROP_FORGED_BY_SANDBOX = f"{FROM_SANDBOX} fib saddr . iif oif missing drop"
 """A prerouting rule that drops a task's packets unless they have its own source address."""
+_IS_INSIDE = f"& {MARK_MASK & ~(MARK ^ PROXY_MARK):#x} == {MARK:#x}"
+"""Matches the marks of the entry nodes and `PROXY_MARK`, which differs from `MARK` in one bit."""
+DROP_MISROUTED = f'ct mark {_IS_INSIDE} {TO_OUTSIDE} oifname != "lo" drop'
+"""A postrouting rule that keeps the connections of the tunnel and of the proxies inside.
+
+The output hook would see the interface from before the packet was rerouted by its mark.
+"""
 
 
 def drop_forged_sources(base: Base, family: Family) -> list[str]:
@@ -202,10 +217,10 @@ def blocks(rules: IngressRules, family: Family, proxy_matches: Iterable[str]) ->
         *nft.chain_block("transit", transit(rules, family)),
         *nft.chain_block("from_tunnel", _from_tunnel(base, family)),
         *nft.chain_block("input_new", _input_new(base, family)),
+        *nft.chain_block("clamp_mss", _CLAMP_MSS),
         *nft.chain_block("forward", _forward(base, family), forward_hook),
         *nft.chain_block("input", _input(base, family), "type filter hook input priority 0"),
-        *nft.chain_block("output", _output(family), "type filter hook output priority 0"),
-        *misrouted_block(),
+        *nft.chain_block("output", _output(base, family), "type filter hook output priority 0"),
         *_mss_blocks(base, family),
     ]
 
@@ -218,7 +233,7 @@ def _mss_blocks(base: Base, family: Family) -> list[str]:
     if not (mtu := base.route_mtu(base.ingress_mtu, is_encrypted=base.is_encrypted)):
         return []
     mss = mtu - _TCP_HEADERS_BYTES[family.version]
-    clamp = f"{TUNNEL} tcp flags & (syn | rst) == syn tcp option maxseg size set {mss}"
+    clamp = f"{TUNNEL} {_HAS_MSS} tcp option maxseg size set {mss}"
     return [
         *nft.chain_block("mss_in", [f"iifname {clamp}"], "type filter hook prerouting priority 0"),
         *nft.chain_block(
@@ -236,11 +251,12 @@ def bridges_block() -> list[str]:
 def presence_block() -> list[str]:
     """Return the chain that shows `flush_guard` that the node's table exists.
 
-    It must be the table's first base chain, because a flush unregisters them one at a time.
+    It must be the table's first base chain, because a flush unregisters them one at a time. As a
+    NAT chain, it sees only the first packet of a connection.
     """
     rule = f"{FROM_SANDBOX} {clear_mark(NEEDS_FILTER_BIT)}"
-    hook = f"type filter hook prerouting priority {CHECK_PRIORITY}"
-    return nft.chain_block("prerouting_guard", [rule], hook)
+    hook = f"type nat hook prerouting priority {PRESENCE_PRIORITY}"
+    return nft.chain_block("presence", [rule], hook)
 
 
 def clear_mark(bit: int) -> str:
@@ -248,12 +264,9 @@ def clear_mark(bit: int) -> str:
     return f"meta mark set meta mark & {~bit & 0xFFFFFFFF:#x}"
 
 
-def misrouted_block() -> list[str]:
-    """Return the chain that keeps the connections of the proxies and of the tunnel inside."""
-    marks = (f"{PROXY_MARK:#x}", IS_MARKED)
-    rules = [f'ct mark {mark} {TO_OUTSIDE} oifname != "lo" drop' for mark in marks]
-    # The output hook would see the interface from before the packet was rerouted by its mark.
-    return nft.chain_block("misrouted", rules, "type filter hook postrouting priority 0")
+def drop_vxlan_from_inside(port: int) -> str:
+    """Return the input rule that keeps tasks and the tunnel from the node's VXLAN socket."""
+    return f"{FROM_INSIDE} udp dport {port} drop"
 
 
 def _refuse(family: Family) -> list[str]:
@@ -273,15 +286,16 @@ def _refuse_link_local(family: Family) -> str:
 
 def _input(base: Base, family: Family) -> list[str]:
     return [
-        f"{FROM_INSIDE} udp dport {base.port} drop",
+        drop_vxlan_from_inside(base.port),
         "ct state established,untracked accept",
         f"{FROM_INSIDE} {family.redirect} drop",
         "ct state new,invalid goto input_new",
     ]
 
 
-def _output(family: Family) -> list[str]:
+def _output(base: Base, family: Family) -> list[str]:
     return [
+        f"ct state untracked udp dport {base.port} accept",  # VXLAN
         # Hairpin traffic on the node must not cause ICMP redirects to be sent to a sandbox.
         f"{TO_INSIDE} {family.redirect} drop",
         _REFUSE_UNASSIGNED,
@@ -312,15 +326,14 @@ def _target(family: Family) -> str:
 
 def _forward(base: Base, family: Family) -> list[str]:
     to_backend = f"{_target(family)} @proxy_targets {_target(family)} != @ingress_targets"
+    from_excluded = f"ct mark {IS_MARKED} iifname {TUNNEL} ct mark @excluded_marks"
     to_node = f"{family.ip} daddr @node_addresses"
     to_gossip = f"meta l4proto {{ tcp, udp }} {family.ip} daddr . th dport @gossip_endpoints"
     return [
-        f"oifname {TUNNEL} {_CLAMP_MSS}",
-        # The host announces the MSS of a narrow uplink, and so does not depend on ICMP.
-        f"{FROM_INSIDE} {TO_OUTSIDE} {_CLAMP_MSS}",
+        f"{_HAS_MSS} jump clamp_mss",
         _REFUSE_UNASSIGNED,
         f"{TO_OUTSIDE} {FROM_OUTSIDE} goto transit",
-        f"iifname {TUNNEL} ct mark @excluded_marks {to_backend} goto refuse",
+        f"{from_excluded} {to_backend} goto refuse",
         f"udp dport {base.port} {to_node} drop",  # even a reply would pass for VXLAN
         "ct state established,related accept",
         "ct state invalid,untracked drop",

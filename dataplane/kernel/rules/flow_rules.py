@@ -28,6 +28,8 @@ _HAS_NO_PORTS = "meta l4proto != tcp meta l4proto != udp meta l4proto != sctp"
 """Not a set, which would take longer to create."""
 _IS_FIRST = "ct state new ct status ! confirmed"
 _HANDSHAKE = "tcp flags & (syn | ack)"
+_SKIP_OPEN = "tcp flags & syn == 0 accept"
+"""A shortcut for most packets. No rule counts a TCP segment without SYN."""
 
 
 def set_name(name: str, family: Family) -> str:
@@ -59,7 +61,9 @@ def table() -> str:
         f"{_HAS_NO_PORTS} return",
         *_updates(OPENED, "meta l4proto != tcp", "daddr", "th dport"),
     ]
+    inbound = [_SKIP_OPEN, 'iifname "eth*" goto arriving']
     postrouting = [
+        _SKIP_OPEN,
         f'oifname "{GUEST_DEVICE}" iifname "eth*" goto arriving',
         f'{_IS_FIRST} ct status ! dnat oifname "eth*" goto leaving',
     ]
@@ -70,9 +74,7 @@ def table() -> str:
         *nft.chain_block("arriving", arriving),
         *nft.chain_block("leaving", leaving),
         # After the access policy.
-        *nft.chain_block(
-            "input", ['iifname "eth*" goto arriving'], "type filter hook input priority 10"
-        ),
+        *nft.chain_block("input", inbound, "type filter hook input priority 10"),
         *nft.chain_block("postrouting", postrouting, "type filter hook postrouting priority 10"),
     ]
     return nft.replace_table(f"inet {FLOW_TABLE}", body)

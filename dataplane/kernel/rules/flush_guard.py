@@ -9,33 +9,42 @@ therefore also sets a bit in a packet's mark just before each chain that must se
 clears the bit, and the guard drops the packet if the bit remains.
 
 Traffic between the host's own interfaces must not depend on the node's table, so the guard has a
-copy of the rules for it.
+copy of the rules for it. It also has a copy of the rule that protects the VXLAN socket, because a
+forged packet can belong to a connection that conntrack already knows.
 
-Source: nft(8); decision 0073.
+In prerouting, only egress policies and IPv6 need chains that see every packet. They are added when
+the node first has either.
+
+Source: nft(8); decisions 0073 and 0118.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT
+from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT, TABLE
+from dataplane.kernel.netlink import dumps
+from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.rules import egress_rules, nft
-from dataplane.kernel.rules.family import node_families
+from dataplane.kernel.rules.family import IPV4, IPV6, node_families
 from dataplane.kernel.rules.filter_rules import (
     CHECK_PRIORITY,
     DROP_FORGED_BY_SANDBOX,
+    DROP_MISROUTED,
     FORWARD_PRIORITY,
     FROM_INSIDE,
     FROM_OUTSIDE,
     FROM_SANDBOX,
     IS_MARKED,
+    PRESENCE_PRIORITY,
     TO_INSIDE,
     TO_OUTSIDE,
     TUNNEL,
     bridges_block,
-    misrouted_block,
+    drop_vxlan_from_inside,
+    presence_block,
     transit,
 )
 from dataplane.kernel.rules.ingress_rules import SNAT_PRIORITY
@@ -45,35 +54,42 @@ from dataplane.state import IngressRules, NodeState
 logger = logging.getLogger(__name__)
 _RETRY_S = 60.0
 """Delay before a rejected table is tried again. The usual cause, an old kernel, is permanent."""
+_Copies = Mapping[str, Sequence[str]]
+"""The rules that the guard copies from the node's table, by the name of its own chain."""
 _IS_TRANSIT = f"{FROM_OUTSIDE} {TO_OUTSIDE}"
+_MARK_NEW = (f"{FROM_SANDBOX} meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",)
+_CHECK_NEW = (
+    f"meta mark & {NEEDS_FILTER_BIT:#x} != 0 {FROM_SANDBOX} drop",
+    # Without its conntrack zone, a connection from the tunnel continues as a new, unmarked one.
+    f"iifname {TUNNEL} meta l4proto tcp ct state new ct mark 0 drop",
+)
+_DROP_INVALID = f"ct state invalid {FROM_SANDBOX} meta l4proto != tcp drop"
+"""NAT chains never see invalid packets, but a socket may accept them, such as padded datagrams.
+
+An invalid TCP segment opens no connection, and its sender may need the reset.
+"""
 _MARK_PREROUTING = (
     f"{FROM_OUTSIDE} accept",
     # IPv6 has no `rp_filter`. An egress table would accept a forged reply, or quote the packet in a
     # refusal to its forged source.
     f"meta nfproto ipv6 {DROP_FORGED_BY_SANDBOX}",
     f"iifname @restricted meta mark set meta mark | {NEEDS_EGRESS_BIT:#x}",
-    "ct state established,related accept",
-    f"{FROM_SANDBOX} meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
 )
-_CHECK_PREROUTING = (
-    f"meta mark & {NEEDS_FILTER_BIT:#x} != 0 {FROM_SANDBOX} drop",
-    f"meta mark & {NEEDS_EGRESS_BIT:#x} != 0 iifname @restricted drop",
-)
+_CHECK_PREROUTING = (f"meta mark & {NEEDS_EGRESS_BIT:#x} != 0 iifname @restricted drop",)
 _MARK_FORWARD = (
+    "ct state != new accept",
     f"{_IS_TRANSIT} accept",
-    f"ct state new meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
+    f"meta mark set meta mark | {NEEDS_FILTER_BIT:#x}",
 )
 
 
-def render(restricted: Iterable[str], transit_rules: Sequence[str]) -> str:
+def render(restricted: Iterable[str], copies: _Copies) -> str:
     """Return the nftables commands that create the guard's table.
 
     Args:
         restricted: The quoted names of the uplinks that have an egress policy.
-        transit_rules: The rules for packets that neither come from nor go to hivewire's devices.
+        copies: The rules of the chains `transit` and `input`.
     """
-    # Without its conntrack zone, a connection from the tunnel continues as a new, unmarked one.
-    prerouting = [f"iifname {TUNNEL} meta l4proto tcp ct state new ct mark 0 drop"]
     forward = [
         f"{_IS_TRANSIT} goto transit",
         f"ct state new meta mark & {NEEDS_FILTER_BIT:#x} != 0 drop",
@@ -84,37 +100,62 @@ def render(restricted: Iterable[str], transit_rules: Sequence[str]) -> str:
     ]
     # A NAT chain sees a new connection only if no earlier one has masqueraded it.
     unmasqueraded = f"{FROM_SANDBOX} {TO_OUTSIDE} ct status & dnat == 0 drop"
-    after_snat = f"type nat hook postrouting priority {SNAT_PRIORITY + 1}"
-    lines = [
-        f"table {GUARD_TABLE} {{",
-        "flags owner",
+    return _in_table(
         *nft.set_block("restricted", "type ifname", sorted(restricted)),
         *bridges_block(),
-        *nft.chain_block("transit", transit_rules),
-        *_filter("prerouting_mark", _MARK_PREROUTING, "prerouting", CHECK_PRIORITY - 1),
-        *_filter("prerouting_check", _CHECK_PREROUTING, "prerouting", CHECK_PRIORITY + 1),
-        *_filter("prerouting", prerouting, "prerouting", 0),
+        *nft.chain_block("transit", copies["transit"]),
+        *_nat("new_mark", _MARK_NEW, "prerouting", PRESENCE_PRIORITY - 1),
+        *_nat("new_check", _CHECK_NEW, "prerouting", PRESENCE_PRIORITY + 1),
+        *_filter("input", copies["input"], "input", 0),
         *_filter("forward_mark", _MARK_FORWARD, "forward", FORWARD_PRIORITY - 1),
         *_filter("forward", forward, "forward", FORWARD_PRIORITY + 1),
-        *misrouted_block(),
-        *nft.chain_block("postrouting", [unmasqueraded], after_snat),
-        "}\n",
-    ]
-    return "\n".join(lines)
+        *_filter("misrouted", [DROP_MISROUTED], "postrouting", 0),
+        *_nat("postrouting", [unmasqueraded], "postrouting", SNAT_PRIORITY + 1),
+    )
+
+
+def _render_packet_checks() -> str:
+    """Return the commands that add the chains for egress policies and IPv6 to the guard's table."""
+    return _in_table(
+        *_filter("prerouting_mark", _MARK_PREROUTING, "prerouting", CHECK_PRIORITY - 1),
+        *_filter("prerouting_check", _CHECK_PREROUTING, "prerouting", CHECK_PRIORITY + 1),
+    )
+
+
+def _in_table(*lines: str) -> str:
+    return "\n".join((f"table {GUARD_TABLE} {{", "flags owner", *lines, "}\n"))
+
+
+def _nat(name: str, rules: Sequence[str], hook: str, priority: int) -> list[str]:
+    return nft.chain_block(name, rules, f"type nat hook {hook} priority {priority}")
 
 
 def _filter(name: str, rules: Sequence[str], hook: str, priority: int) -> list[str]:
     return nft.chain_block(name, rules, f"type filter hook {hook} priority {priority}")
 
 
-def _transit_rules(rules: IngressRules | None) -> list[str]:
+def _copies(rules: IngressRules | None) -> _Copies:
     if rules is None:
-        return []
-    return [
+        return {"transit": [], "input": []}
+    transit_rules = [
         f"meta nfproto ipv{family.version} {rule}"
         for family in node_families(rules.base)
         for rule in transit(rules, family)
     ]
+    input_rules = [drop_vxlan_from_inside(rules.base.port), _DROP_INVALID]
+    return {"transit": transit_rules, "input": input_rules}
+
+
+def _adopt_old_tables() -> Iterator[str]:
+    """Yield the commands that give the previous release's tables a `presence_block`.
+
+    COMPAT(0.5): the guard would otherwise drop new connections until those tables are replaced.
+    """
+    with Channel(NETLINK_NETFILTER) as channel:
+        chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
+    for family in (IPV4, IPV6):
+        if (family.number, "prerouting_guard") in chains:
+            yield "\n".join((f"table {family.table} {{", *presence_block(), "}\n"))
 
 
 class FlushGuard:
@@ -128,8 +169,10 @@ class FlushGuard:
         self._installed: dict[str, str] = {}
         """The elements of the set of restricted uplinks, by sandbox ID."""
         self._desired: dict[str, str] = {}
-        self._installed_transit: list[str] = []
-        self._desired_transit: list[str] = []
+        self._installed_copies = _copies(None)
+        self._desired_copies = _copies(None)
+        self._checks_packets = False
+        """Whether the table has the chains of `_render_packet_checks`. They are never removed."""
         self._retry_at = 0.0
         self._has_warned = False
 
@@ -145,7 +188,11 @@ class FlushGuard:
             for name, sandbox in desired.sandboxes.items()
             if sandbox.egress is not None
         }
-        self._desired_transit = _transit_rules(desired.rules)
+        self._desired_copies = _copies(desired.rules)
+        has_ipv6 = desired.rules is not None and desired.rules.base.pool6 is not None
+        if (self._desired or has_ipv6) and not self._checks_packets:
+            self._checks_packets = True
+            self._run([_render_packet_checks()])
         if self._owner is not None:
             lifted = desired.sandboxes.keys() - self._desired.keys()
             self._restrict({name: it for name, it in self._installed.items() if name not in lifted})
@@ -153,11 +200,15 @@ class FlushGuard:
             self._create()
 
     def update(self) -> None:
-        """Enforce the egress policies and transit rules that `prepare` was last given."""
+        """Enforce the egress policies and copy the rules that `prepare` was last given."""
         self._restrict(self._desired)
-        if self._desired_transit != self._installed_transit:
-            self._installed_transit = self._desired_transit
-            self._run(nft.replace_rules(GUARD_TABLE, "transit", self._desired_transit))
+        if self._desired_copies != self._installed_copies:
+            self._installed_copies = self._desired_copies
+            self._run(
+                command
+                for chain, rules in self._desired_copies.items()
+                for command in nft.replace_rules(GUARD_TABLE, chain, rules)
+            )
 
     def remove(self) -> None:
         """Delete the table, if it exists."""
@@ -167,9 +218,12 @@ class FlushGuard:
 
     def _create(self) -> None:
         self._installed = self._desired
-        self._installed_transit = self._desired_transit
+        self._installed_copies = self._desired_copies
+        commands = render(self._desired.values(), self._desired_copies)
+        if self._checks_packets:
+            commands += _render_packet_checks()
         try:
-            self._owner = OwnerNft(render(self._desired.values(), self._desired_transit))
+            self._owner = OwnerNft("".join((*_adopt_old_tables(), commands)))
         except OSError as error:
             self._warn(error)
         except NftError as error:

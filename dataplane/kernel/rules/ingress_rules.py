@@ -35,6 +35,10 @@ replies to a client that is no node. `filter_rules` decides which connections ar
 A short conntrack timeout for unanswered SYNs (the kernel's default is 120 s) lets a retransmitted
 SYN be load-balanced again, instead of staying bound to an unresponsive backend.
 
+Every packet passes each base chain of its hooks, except for NAT chains. Such chains are therefore
+few, and their rules start with a cheap match that most packets fail. Interface names and sets are
+the expensive ones (decision 0118).
+
 In a cluster with a dual-stack network, the same code also renders an `ip6` table (see `family`).
 
 Source: nft(8); linux/Documentation/networking/tproxy.rst.
@@ -68,7 +72,6 @@ from dataplane.kernel.names import (
 from dataplane.kernel.rules import access_rules, filter_rules, nft, shadow_rules, snat_rules
 from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.filter_rules import (
-    FROM_INSIDE,
     FROM_OUTSIDE,
     FROM_SANDBOX,
     IS_MARKED,
@@ -336,6 +339,11 @@ def _frame_changes(old: IngressRules, new: IngressRules, family: Family) -> Iter
     for name, rules_of in chains.items():
         if (wanted := rules_of(new, family)) != rules_of(old, family):
             yield from nft.replace_rules(family.table, name, wanted)
+    had_hook, needs_hook = _source_hook(old, family), _source_hook(new, family)
+    if needs_hook and not had_hook:
+        yield from (f"table {family.table} {{", *needs_hook, "}")
+    elif had_hook and not needs_hook:
+        yield from (f"{verb} chain {family.table} {_SOURCE_HOOK}" for verb in ("flush", "delete"))
     if old.peers != new.peers:
         was, will_be = _peer_elements(old, family), _peer_elements(new, family)
         yield from _changed_sets(family.table, was, will_be)
@@ -366,14 +374,11 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
             "prerouting_mark", [*_MARKING, *to_proxy], "type filter hook prerouting priority -150"
         ),
         *nft.chain_block("by_source", _by_source(rules, family)),
-        # After DNAT, and after the host has set its own marks.
-        *nft.chain_block(
-            "prerouting_source", [_BY_SOURCE], "type filter hook prerouting priority -99"
-        ),
+        *_source_hook(rules, family),
         # Resets and ICMP errors that the node sends for a sandbox also return via the entry node.
         *nft.chain_block(
             "output_mark",
-            [f"ct mark {IS_MARKED} meta mark set ct mark", *from_proxy, _BY_SOURCE],
+            ["ct state untracked accept", _RESTORE_MARK, *from_proxy, _BY_SOURCE],
             "type route hook output priority -150",
         ),
         # A NAT chain sees only the first packet of a connection, which keeps the check cheap.
@@ -403,7 +408,16 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
     if not kernel.has_egress_hook:
         clearing.append(f"oifname {TUNNEL} meta mark {IS_MARKED} meta mark set 0")
     hook = "type filter hook postrouting priority -150"
-    return [*blocks, *nft.chain_block("postrouting_mark", clearing, hook)]
+    leaving = [filter_rules.DROP_MISROUTED, *clearing]
+    return [*blocks, *nft.chain_block("postrouting_mark", leaving, hook)]
+
+
+def _source_hook(rules: IngressRules, family: Family) -> list[str]:
+    """Return the base chain that leads to `_by_source`, or nothing if that has no rules."""
+    if not family.select(rules.routed_sources):
+        return []
+    # After DNAT, and after the host has set its own marks.
+    return nft.chain_block(_SOURCE_HOOK, [_BY_SOURCE], "type filter hook prerouting priority -99")
 
 
 def _by_source(rules: IngressRules, family: Family) -> list[str]:
@@ -430,11 +444,14 @@ def _from_proxy(base: Base, kernel: KernelFeatures) -> list[str]:
     return [f"{match} ct mark set {PROXY_MARK:#x}" for match in matches]
 
 
-_TO_PROXY = f"{FROM_INSIDE} ct direction reply ct mark {PROXY_MARK:#x} meta mark set ct mark"
+_TO_PROXY = f"ct mark {PROXY_MARK:#x} ct direction reply meta mark set ct mark"
+_RESTORE_MARK = f"ct mark {IS_MARKED} meta mark set ct mark"
+_SOURCE_HOOK = "prerouting_source"
 _BY_SOURCE = "meta mark 0 ct status dnat jump by_source"
 _MARKING = [
-    f"iifname {TUNNEL} ct state new ct mark set ether saddr map @marks",
-    f"{FROM_INSIDE} ct mark {IS_MARKED} meta mark set ct mark",
+    f"{FROM_OUTSIDE} accept",
+    f"ct state new iifname {TUNNEL} ct mark set ether saddr map @marks",
+    _RESTORE_MARK,
 ]
 # The entry node does not know the IPv6 addresses of other nodes, so it cannot translate a client
 # that is the backend's own node. Routing delivers the reply locally, and this rule sends it back.
@@ -488,8 +505,8 @@ def _raw(rules: IngressRules, family: Family) -> list[str]:
     vnis = ", ".join(map(str, sorted({INGRESS_VNI, *rules.vnis})))
     vxlan = [
         # Match only hivewire's VNIs, because Docker or Calico may use the same UDP port.
-        f"{FROM_OUTSIDE} udp dport {port} {_VNI} {{ {vnis} }} ip saddr != @senders drop",
-        f"{FROM_OUTSIDE} udp dport {port} notrack",
+        f"udp dport {port} {FROM_OUTSIDE} ip saddr != @senders {_VNI} {{ {vnis} }} drop",
+        f"udp dport {port} {FROM_OUTSIDE} notrack accept",
     ]
     forged = [
         filter_rules.DROP_FORGED_BY_SANDBOX,  # IPv6 has no `rp_filter`

@@ -45,5 +45,6 @@ def into_range(statement: str) -> list[str]:
 
     They keep the source port if they can, unless it is in the table's set `needed_ports`.
     """
-    rules = [f"meta l4proto {it} {statement}:{SNAT_PORTS[0]}-{SNAT_PORTS[-1]}" for it in Protocol]
-    return [*(f"{_SOURCE} @needed_ports {it} fully-random" for it in rules), *rules]
+    translate = f"{statement}:{SNAT_PORTS[0]}-{SNAT_PORTS[-1]}"
+    variants = (f"{_SOURCE} @needed_ports {translate} fully-random", translate)
+    return [f"meta l4proto {protocol} {rule}" for protocol in Protocol for rule in variants]

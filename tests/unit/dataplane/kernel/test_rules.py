@@ -81,7 +81,7 @@ def test_node_tables_match_golden_file() -> None:
 def test_flush_removes_the_chain_for_the_guard_first() -> None:
     """The kernel unregisters a table's chains in order, and the later ones run until their turn."""
     text = ingress_rules.full(rules(WORLD, ALL_FEATURES), 0)
-    assert text.partition(" hook ")[0].rpartition(" chain ")[2].startswith("prerouting_guard ")
+    assert text.partition(" hook ")[0].rpartition(" chain ")[2].startswith("presence ")
 
 
 def test_node_tables_omit_optional_features_on_minimal_kernel() -> None:
