@@ -187,7 +187,10 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.WIREGUARD_BROKEN: (
         ERROR,
         "cannot reach {subject} through WireGuard, so it avoids the replicas there if it can",
-        "Allow {wireguard_port}/udp " + _BETWEEN,
+        (
+            "Allow {wireguard_port}/udp " + _BETWEEN + ". If both are behind NAT, forward that "
+            "port to one of them under the same number, or connect both hosts to a VPN"
+        ),
     ),
     FaultKind.NOT_LISTENING: (
         ERROR,

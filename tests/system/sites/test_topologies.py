@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import permutations
+from itertools import permutations, product
 
 import pytest
 
@@ -84,15 +84,8 @@ class Operator:
         errors = self._errors()
         if not (broken or errors):
             return True
-        # A line that is too small is also reported if the nodes' limits happen to hide it.
-        has_small_mtu = any(it.has_small_mtu for it in self._lab.topology.sites)
-        for subject, remedy in errors:
-            for pair in self._pairs:
-                is_mtu_named = pair == (self._lab.topology.manager, subject)
-                if is_mtu_named and has_small_mtu and "path MTU is" in remedy.text:
-                    self._lower_mtu(pair, remedy)
-                elif pair in broken and self._is_blocked_by_nat(pair, subject, remedy):
-                    self._pass_nat(pair, remedy)
+        for (subject, remedy), pair in product(errors, self._pairs):
+            self._follow(remedy, subject, pair)
         raise OSError(f"no traffic from [{describe(broken)}], and doctor says {errors}")
 
     def _errors(self) -> list[tuple[Host | None, Remedy]]:
@@ -104,12 +97,23 @@ class Operator:
             if finding.text("Severity") == "error"
         ]
 
-    def _is_blocked_by_nat(self, pair: Pair, subject: Host | None, remedy: Remedy) -> bool:
+    def _follow(self, remedy: Remedy, subject: Host | None, pair: Pair) -> None:
+        """Follow a remedy if its finding names the pair, and the topology explains the fault."""
+        topology = self._lab.topology
         source, target = pair
-        is_local = source == self._lab.topology.manager and subject == target
-        reporter = "this node" if is_local else f"node {source.name}"
-        is_named = f"{reporter} cannot reach {target.name} at any address" in remedy.text
-        return is_named and not self._lab.topology.must_connect(*pair)
+        is_local = pair == (topology.manager, subject)
+        named = f"{'this node' if is_local else f'node {source.name}'} cannot reach {target.name}"
+        has_small_mtu = any(it.has_small_mtu for it in topology.sites)
+        if is_local and has_small_mtu and "path MTU is" in remedy.text:
+            self._lower_mtu(pair, remedy)
+        elif topology.must_connect(*pair):
+            return
+        elif f"{named} at any address" in remedy.text:
+            assert "Forward 7946/udp and 7947/udp" in remedy.text
+            self._pass_nat(pair, remedy, 7946, 7947)
+        elif f"{named} through WireGuard" in remedy.text:
+            assert "If both are behind NAT, forward that port" in remedy.text
+            self._pass_nat(pair, remedy, 7947)
 
     def _is_new(self, step: str, pair: Pair) -> bool:
         """Record a remedy. Each pair gets only one of a kind, so that the first has to work."""
@@ -127,21 +131,21 @@ class Operator:
             for host in pair:  # the command names the manager's interface
                 self._lab.node(host).run(f"ip link set eth0 mtu {size}")
 
-    def _pass_nat(self, pair: Pair, remedy: Remedy) -> None:
-        if not self._is_new("NAT", pair):
+    def _pass_nat(self, pair: Pair, remedy: Remedy, *ports: int) -> None:
+        if not self._is_new(f"the ports {ports}", pair):
             return
-        assert "Forward 7946/udp and 7947/udp" in remedy.text
         host = next(filter(self._lab.can_forward_to, reversed(pair)), None)
         if host is None:
             assert "VPN" in remedy.text
             for end in pair:
                 self._lab.connect_to_vpn(end)
             return
-        self._lab.forward_ports(host)
+        self._lab.forward_ports(host, *ports)
         topology = self._lab.topology
-        if host != topology.manager and topology.advertised(host) != host.public_address:
-            addresses = {"PUBLIC": host.public_address, "MANAGER": topology.join_address(host)}
-            remedy.run(self._lab.node(host), "swarm join", **addresses)
+        is_private = host != topology.manager and topology.advertised(host) != host.public_address
+        if is_private and "--advertise-addr" in remedy.text:
+            node, manager = self._lab.node(host), topology.join_address(host)
+            remedy.run(node, "swarm join", PUBLIC=host.public_address, MANAGER=manager)
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,14 @@ class Topology:
         """Return whether a pair needs no remedy, except for a small MTU. Others may be lucky."""
         if one.site == other.site or (one.site.has_vpn and other.site.has_vpn):
             return True
-        return any(it.is_exposed and self._is_public_address_known(it) for it in (one, other))
+        return self._accepts(one, other) or self._accepts(other, one)
+
+    def _accepts(self, target: Host, source: Host) -> bool:
+        # A neighbor may get the forwarded port as its source port, for packets to the same port.
+        has_rival = target.site.kind is Kind.FORWARDED and target.site.host_count > 1
+        if has_rival and source.site.kind is not Kind.CARRIER:
+            return False
+        return target.is_exposed and self._is_public_address_known(target)
 
     def _is_public_address_known(self, host: Host) -> bool:
         was_dialed = host == self.manager

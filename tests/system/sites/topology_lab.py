@@ -20,8 +20,7 @@ from tests.system.sites.internet import (
 )
 from tests.system.sites.topologies import REMAPPED_BY, SMALL_MTU, Host, Kind, Site, Topology
 
-_CONTROL_PORT = ("tcp", 2377)
-_UDP_PORTS = (("udp", 7946), ("udp", 7947))
+_PORTS = (("tcp", 2377), ("tcp", 7946), ("udp", 7946), ("udp", 7947))
 _HEADERS_BYTES = 40
 _TAILSCALE_RULE = 'iifname != "tailscale0" ip saddr 100.64.0.0/10 drop'
 
@@ -67,7 +66,7 @@ class TopologyLab:
             router.run("ip link add private up type bridge")
         elif site.kind in (Kind.FORWARDED, Kind.REMAPPED):
             first, offset = site.hosts[0], REMAPPED_BY * (site.kind is Kind.REMAPPED)
-            for protocol, port in (_CONTROL_PORT, ("tcp", 7946), *_UDP_PORTS):
+            for protocol, port in _PORTS:
                 router.forward(protocol, port + offset, first.lan_address, port)
             if not offset:
                 self._forwarded[site] = first
@@ -108,13 +107,13 @@ class TopologyLab:
         """Return whether the operator can lead the usual UDP ports of a public address there."""
         return host.site.kind is not Kind.CARRIER and self._forwarded.get(host.site, host) == host
 
-    def forward_ports(self, host: Host) -> None:
-        """Forward the UDP ports to a host, unless 1:1 NAT does so already."""
+    def forward_ports(self, host: Host, *ports: int) -> None:
+        """Forward UDP ports to a host, unless 1:1 NAT does so already."""
         if host.site.kind is Kind.CLOUD:
             return
         self._forwarded[host.site] = host
-        for protocol, port in _UDP_PORTS:
-            self._routers[host.site].forward(protocol, port, host.lan_address, port)
+        for port in ports:
+            self._routers[host.site].forward("udp", port, host.lan_address, port)
 
     def form_cluster(self) -> None:
         """Create the cluster. Only the manager gets an address flag."""
