@@ -411,6 +411,7 @@ class KernelDriver:
     async def _reread_periodically(self) -> None:
         while True:
             await asyncio.sleep(REREAD_S)
+            self._enforcer.forget_firewalls()
             await self.invalidate(is_partial=True)
 
     async def _follow_firewalls(self) -> None:

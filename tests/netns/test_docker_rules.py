@@ -9,10 +9,13 @@ from __future__ import annotations
 import subprocess
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from dataplane.kernel import netns
+from dataplane.kernel.apply.enforcer import Enforcer
 from dataplane.kernel.host import firewalls
 from dataplane.kernel.host.docker_rules import DockerRules
 from dataplane.plan import NodePlan
@@ -155,6 +158,29 @@ async def test_intact_rules_are_not_rewritten(
     repair(site)
     repair(site)
     assert [it.levelname for it in caplog.records if it.name == DockerRules.__module__] == ["INFO"]
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+async def test_harmless_firewall_is_read_again_only_after_a_change(
+    site: Lab, backend: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command = f"iptables-{backend}"
+    iptables(site, "-A FORWARD -i eth1 -j DROP", command)
+    find_conflicts = Mock(wraps=firewalls.find_conflicts)
+    monkeypatch.setattr(firewalls, "find_conflicts", find_conflicts)
+    enforcer = Enforcer(tmp_path)
+    enforcer.enforced = Mock()
+
+    def is_blocking() -> bool:
+        netns.run_in_namespace(site.nodes[1].namespace, enforcer.check_firewalls)
+        return enforcer.is_firewall_blocking
+
+    assert not any(is_blocking() for _ in range(3))
+    assert find_conflicts.call_count == 1
+    iptables(site, "-P FORWARD DROP", command)
+    assert is_blocking()
+    iptables(site, "-P FORWARD ACCEPT", command)
+    assert not is_blocking()
 
 
 async def test_missing_exception_is_reported(site: Lab, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from ipaddress import IPv4Address, IPv4Network, ip_address
 
 from cluster.agent.endpoints.dual_stack import (
@@ -615,6 +615,7 @@ def _tunnels(
     return tunnels
 
 
+@lru_cache(maxsize=1024)  # each change of the members has all their addresses parsed again
 def _address(text: str) -> Address | None:
     try:
         return ip_address(text.partition("%")[0])  # a zone is free text, unfit for nftables

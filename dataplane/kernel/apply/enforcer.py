@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import socket
 from collections.abc import Callable, Generator
+from ipaddress import IPv4Network
 from pathlib import Path
 
 from dataplane.diff import Operation, forbidden_flows
@@ -12,6 +14,7 @@ from dataplane.kernel.apply.known_state import FoundState
 from dataplane.kernel.executor import Executor, OperationFailures
 from dataplane.kernel.host import firewalls, forwarding, forwarding6, policy_routing, tailscale
 from dataplane.kernel.host.docker_rules import DockerRules
+from dataplane.kernel.host.input_rules import rules_version
 from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.state import IngressRules, NodeState
 
@@ -30,6 +33,8 @@ class Enforcer:
         self._docker = DockerRules()
         self.is_firewall_blocking = False
         """The result of the last `check_firewalls`."""
+        self._harmless_firewalls: object = None
+        """The inputs of the last `check_firewalls`, if it found nothing left to do."""
         self.enforced: IngressRules | None = None
         """The rules whose restrictions all established connections are known to meet."""
 
@@ -77,15 +82,25 @@ class Enforcer:
     def check_firewalls(self) -> None:
         """Repair the exception to Docker's policy, and look for firewalls that still drop traffic.
 
-        This may run concurrently with `execute`.
+        Harmless firewalls are read again only after the rules or the interfaces have changed, or
+        after `forget_firewalls`. This may run concurrently with `execute`.
         """
-        self._docker.repair()
+        pool = None if (rules := self.enforced) is None else rules.base.pool
+        inputs = _firewall_inputs(pool)
+        if inputs == self._harmless_firewalls:
+            return
+        is_repaired = self._docker.repair()
         conflicts: list[str] = []
-        if (rules := self.enforced) is not None:
+        if pool is not None:
             conflicts += firewalls.find_conflicts()
             if tailscale.is_running():
-                conflicts += tailscale.find_conflicts(rules.base.pool)
+                conflicts += tailscale.find_conflicts(pool)
         self.is_firewall_blocking = bool(conflicts)
+        self._harmless_firewalls = inputs if is_repaired and not conflicts else None
+
+    def forget_firewalls(self) -> None:
+        """Make the next `check_firewalls` read them, even if nothing seems to have changed."""
+        self._harmless_firewalls = None
 
     def close(self) -> None:
         """Remove the flush guard, and leave the rules in place."""
@@ -95,6 +110,14 @@ class Enforcer:
     def _configure(self, action: Callable[[Path], T]) -> T:
         with forwarding_errors():
             return action(self._run_directory)
+
+
+def _firewall_inputs(pool: IPv4Network | None) -> object:
+    """Return a value that changes with the host's rules and interfaces, and with `pool`."""
+    try:
+        return rules_version(), socket.if_nameindex(), pool
+    except OSError:
+        return object()  # unknown inputs equal no earlier ones
 
 
 @contextlib.contextmanager

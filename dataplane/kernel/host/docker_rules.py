@@ -104,11 +104,11 @@ class DockerRules:
             self._versions = versions
             self.repair()
 
-    def repair(self) -> None:
-        """Bring the exception up to date in each table that Docker uses."""
+    def repair(self) -> bool:
+        """Update the exception in each table that Docker uses, and return whether that worked."""
         with self._lock:
             if (versions := self._versions) is None:
-                return
+                return True
             for version, program in (*iptables.NFT.items(), *iptables.LEGACY.items()):
                 try:
                     _update(program, version, is_forwarding=version in versions)
@@ -117,6 +117,7 @@ class DockerRules:
                     if program not in self._failing:
                         logger.warning("failed to update iptables, will retry: error=%s", error)
                     self._failing.add(program)
+            return not self._failing
 
 
 def find_conflicts(version: int) -> Iterator[str]:

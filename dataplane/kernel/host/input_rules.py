@@ -117,8 +117,8 @@ def rules_version() -> int | None:
     """
     legacy = iptables.legacy_rules(IPV4) + iptables.legacy_rules(IPV6)
     with Channel(NETLINK_NETFILTER) as channel:
-        chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
-        if not legacy and all(it.table.startswith(TABLE) for it in chains):
+        tables = dumps.read_table_names(channel.dump(dumps.list_tables()))
+        if not legacy and all(it.startswith(TABLE) for it in tables):
             return None
         return hash((legacy, dumps.read_ruleset_id(channel.query(dumps.get_ruleset_id()))))
 

@@ -106,14 +106,14 @@ def own_routes(family: int) -> list[dumps.Route]:
         OSError: If the netlink query fails.
     """
     with Channel() as channel:
-        links = dumps.read_links(channel.dump(rt.list_links()))
-        routes = dumps.read_routes(channel.dump(rt.list_routes(family)))
+        dump = channel.dump(rt.list_routes(family))
     others = {
-        link.index
-        for link in links
-        if link.name != _LOOPBACK and not _is_own(link.name) and not is_port_name(link.name)
+        index
+        for index, name in socket.if_nameindex()
+        if name != _LOOPBACK and not _is_own(name) and not is_port_name(name)
     }
-    return [it for it in routes if it.index in others]
+    # Most routes are hivewire's own, and parsing their addresses would be most of the work.
+    return dumps.read_routes(it for it in dump if dumps.route_index(it) in others)
 
 
 async def address_changes() -> AsyncGenerator[None]:

@@ -185,6 +185,11 @@ def read_addresses(dump: Iterable[Received]) -> list[LinkAddress]:
     return found
 
 
+def route_index(received: Received) -> int:
+    """Return the index of a dumped route's output interface, or 0 if it names none."""
+    return number(_split(_RTMSG, received.body)[1].get(rt.RTA_OIF, b""))
+
+
 def read_routes(dump: Iterable[Received]) -> list[Route]:
     """Parse the routes in a `rtnetlink.list_routes` dump."""
     found: list[Route] = []
