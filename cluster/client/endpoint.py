@@ -20,6 +20,7 @@ from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import decode
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S, parse_ssh_address
 from cluster.linux.default_paths import default_api_socket
+from cluster.model.daemon_remedies import change_setting
 
 CA_FILE, CERTIFICATE_FILE, KEY_FILE = "ca.pem", "cert.pem", "key.pem"
 TLS_PORT = 2376
@@ -145,14 +146,12 @@ class Endpoint:
             )
         if not isinstance(error, ssl.SSLCertVerificationError):
             return (
-                f"({error.strerror or error}). TCP access requires a manager started with "
-                "`hivewire daemon --api-listen`, and a user created with `hivewire user add`."
+                f"({error.strerror or error}). TCP access requires a manager with the setting "
+                "`api-listen`, and a user created with `hivewire user add`."
             )
         if error.verify_code in _HOSTNAME_MISMATCH:
-            return (
-                "(its certificate is not valid for that name). "
-                f"Start it with `hivewire daemon --api-name {self._address[0]}`."
-            )
+            remedy = change_setting(f'api-name = ["{self._address[0]}"]')
+            return f"(its certificate is not valid for that name). On its host, {remedy}."
         return f"({error.verify_message}). The client certificates may be for another cluster."
 
 

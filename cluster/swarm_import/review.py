@@ -139,7 +139,7 @@ def _cautions(spec: Fields) -> Iterator[str]:
                 "node.hostname"
             )
     if task.fields("Resources").fields("Reservations").items("GenericResources"):
-        yield "reserves generic resources: offer them with the daemon's --node-generic-resource"
+        yield "reserves generic resources: offer them with the setting node-generic-resource"
     mounts = task.fields("ContainerSpec").items("Mounts")
     yield from missing_socket_warnings([it.text("Source") for it in mounts])
     for mount in mounts:

@@ -497,7 +497,7 @@ async def test_error_suggests_share_when_program_is_not_visible(
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
-    with pytest.raises(TaskRuntimeError, match=r"no such file .* share a directory with `--share"):
+    with pytest.raises(TaskRuntimeError, match=r"no such file .* share a directory with"):
         await run(runtime, run_spec(str(program)))
 
 

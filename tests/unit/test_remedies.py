@@ -47,6 +47,17 @@ def _places_of_a_name(node: ast.AST, result_type: str) -> list[ast.expr]:
             return []
 
 
+def test_no_remedy_starts_a_second_daemon() -> None:
+    """The package's daemon is already running. See `cluster.model.daemon_remedies`."""
+    advice = re.compile(r"`hivewire daemon --|[Ss]tart [^.]*`hivewire daemon")
+    for path in (ROOT / "cluster").rglob("*.py"):
+        if "`hivewire daemon" in (source := path.read_text()):
+            nodes = list(ast.walk(ast.parse(source)))
+            docstrings = {it.value for it in nodes if isinstance(it, ast.Expr)}
+            messages = (it for it in nodes if isinstance(it, ast.Constant) and it not in docstrings)
+            assert not [it.lineno for it in messages if advice.search(str(it.value))], path
+
+
 def test_every_remedy_is_followed_by_a_test_or_listed_as_untestable() -> None:
     """This also fails for a name that no longer exists, or that `check_names` no longer finds."""
     doctor = [*CHECKS.values()]

@@ -147,7 +147,7 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 def _gossip_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return [
         f"port {port} is the gossip port of {abbreviated(names)}, and publishing it can disrupt "
-        "gossip there: publish another port, or change `hivewire daemon --gossip-port`"
+        "gossip there: publish another port, or change the daemon's setting `gossip-port`"
         for port in sorted({port.published_port for port in spec.ports})
         if (names := [node_name(it) for it in snapshot.nodes.values() if it.gossip_port == port])
     ]

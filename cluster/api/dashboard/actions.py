@@ -19,6 +19,7 @@ from cluster.api.http.lookup import find_node, find_service
 from cluster.api.http.request import commit
 from cluster.api.swarm.nodes import node_change
 from cluster.model.access import loosened
+from cluster.model.daemon_remedies import change_setting
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -52,7 +53,8 @@ async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
     """
     if not backend.engine_info().allows_ui_actions:
         raise ForbiddenError(
-            "the dashboard is read-only: start the daemon with `--ui-actions` to allow changes"
+            "the dashboard is read-only. To allow changes on this manager, "
+            + change_setting("ui-actions = true")
         )
     try:
         action = msgspec.convert(body, DashboardAction)

@@ -12,6 +12,7 @@ from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_POR
 from cluster.client.errors import CliError, for_each
 from cluster.linux.atomic_file import write_private
 from cluster.model.cluster import UserRole
+from cluster.model.daemon_remedies import change_setting
 from cluster.model.syntax.host_port import host_port
 from cluster.terminal.options import client, format_option
 from cluster.terminal.output import Table, echo, show
@@ -91,11 +92,8 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         f"    docker context create hive --docker host={url},{files}\n"
     )
     if not port:
-        echo(
-            "WARNING: this manager does not listen on TCP yet: start it with "
-            "`hivewire daemon --api-listen 0.0.0.0:2376`",
-            err=True,
-        )
+        remedy = change_setting('api-listen = "0.0.0.0:2376"')
+        echo(f"WARNING: this manager does not listen on TCP yet. On its host, {remedy}", err=True)
 
 
 @user.command("ls")

@@ -18,6 +18,7 @@ from cluster.api.backend.local_node import LocalTunnels, TunnelState
 from cluster.dispatch.client import ClientStats
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.assignment import ClusterInfo, NodeInfo
+from cluster.model.daemon_remedies import START_DAEMON
 from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId
 from cluster.model.nat import is_dialable, is_translated, may_nat_separate
@@ -155,8 +156,8 @@ def diagnose_member(node: NodeInfo, view: MemberView | None) -> CheckResult:
     hint = _firewall_hint(node, "udp", node.gossip_port)
     if view is None or view.state in (MemberState.DEAD, MemberState.LEFT):
         text = (
-            "does not respond to gossip. Start that host or its daemon (`hivewire daemon`). On "
-            f"both hosts, {hint}"
+            f"does not respond to gossip. Start that host, or {START_DAEMON} there. On both "
+            f"hosts, {hint}"
         )
         return "gossip", Severity.ERROR, text
     if view.state is MemberState.SUSPECT:
@@ -275,7 +276,7 @@ async def _check_managers(
         except ClusterError as error:
             _, port = split_host_port(node.manager_address)
             hint = _firewall_hint(node, "tcp", port)
-            text = f"{error}. On that host, start `hivewire daemon` and {hint}"
+            text = f"{error}. On that host, {START_DAEMON}, and {hint}"
             return [("managers", Severity.ERROR, text)]
         return [diagnose_clock(theirs - now())]
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from cluster.linux import syscalls, tar_header
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
+from cluster.model.daemon_remedies import START_DAEMON, change_setting
 from cluster.model.node import GOSSIP_PORT, Finding, Severity
 from cluster.node.member import conditions
 from cluster.node.storage import state_file
@@ -30,8 +31,8 @@ Ports = Mapping[tuple[str, int], str]
 
 _PORT_REMEDIES: Mapping[tuple[str, int], str] = {
     ("tcp", CONTROL_PORT): "pass --listen-addr 0.0.0.0:PORT to `swarm init` or `swarm join`",
-    ("tcp", GOSSIP_PORT): "start `hivewire daemon` with --gossip-port PORT",
-    ("udp", GOSSIP_PORT): "start `hivewire daemon` with --gossip-port PORT",
+    ("tcp", GOSSIP_PORT): change_setting("gossip-port = PORT"),
+    ("udp", GOSSIP_PORT): change_setting("gossip-port = PORT"),
     ("udp", VXLAN_PORT): "pass --data-path-port PORT to `swarm init`",
     ("udp", ENCRYPTED_PATH_PORT): "pass --encrypted-path-port PORT to `swarm init`",
 }
@@ -58,9 +59,7 @@ def check_without_daemon(data_root: Path) -> list[Finding]:
     found += conditions.diagnose_samples(hostname, conditions.measure(data_root, None))
     is_member = state_file.is_member(data_root)
     if is_member:
-        text = (
-            "this host is a cluster member, but its daemon is not running: start `hivewire daemon`"
-        )
+        text = f"this host is a cluster member, but its daemon is not running: {START_DAEMON}"
         found.append(Finding(hostname, "cluster", Severity.ERROR, text))
     # On a member, the tunnels outlive the daemon and still hold their ports.
     return [*found, *_check_ports(hostname, _TUNNELS if is_member else ())]

@@ -39,7 +39,7 @@ _SIOCGSKNS, _NS_GET_USERNS = 0x894C, 0xB701
 """Requests that open the network namespace of a socket, and the owner of a namespace."""
 _HIDDEN_PATH_HINT = (
     "tasks with image 'host' cannot see /home, /root, /mnt, /run or /tmp; share a directory "
-    "with `--share DIR` on `hivewire daemon` or `hivewire local up`"
+    "with the daemon's setting `share`, or with `hivewire local up --share DIR`"
 )
 _PERMISSION_HINT = (
     "the path exists, but the task's user has no permission; select another user with `--user`"

@@ -214,7 +214,7 @@ def test_daemon_of_a_member_is_started(lab: Lab) -> None:
     w1 = lab["w1"]
     w1.stop_daemon()
     w1.run(f"mount -t tmpfs none /var/lib; ln -s {w1.data_root} /var/lib/hivewire")
-    assert "start `hivewire daemon`" in errors_without_daemon(w1, "cluster")
+    assert "systemctl start hivewire" in errors_without_daemon(w1, "cluster")
     w1.run("umount /var/lib")
     w1.start_daemon()
     wait_until("doctor finds no error", lambda: not problems(w1))

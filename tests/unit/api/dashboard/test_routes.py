@@ -93,7 +93,7 @@ def test_dashboard_leaves_connections_for_exec() -> None:
 
 async def test_actions_require_flag_and_admin_role(api: Caller, backend: MemoryBackend) -> None:
     drain = {"action": "drain", "id": "n1"}
-    assert "--ui-actions" in await api.refused("POST", ACTIONS, 403, drain)
+    assert "ui-actions = true" in await api.refused("POST", ACTIONS, 403, drain)
     backend.allows_ui_actions = True
     assert (await call_with(api, "POST", ACTIONS, READER, drain))[0] == 403
     async with api.client.get(LIVE, headers=READER) as response:

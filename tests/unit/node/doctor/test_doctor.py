@@ -48,7 +48,7 @@ def test_port_conflict_names_program_and_remedy() -> None:
         (replace(ALIVE, round_trip_s=None), Severity.OK, "alive"),
         (replace(ALIVE, is_relay_only=True), Severity.ERROR, "ufw allow 7946/udp"),
         (replace(ALIVE, state=MemberState.SUSPECT), Severity.WARNING, "for several seconds"),
-        (replace(ALIVE, state=MemberState.DEAD), Severity.ERROR, "hivewire daemon"),
+        (replace(ALIVE, state=MemberState.DEAD), Severity.ERROR, "systemctl start hivewire"),
         (None, Severity.ERROR, "does not respond"),
     ],
 )
