@@ -19,9 +19,6 @@ from cluster.node.storage import config_file, directories
 from cluster.node.storage.config import NodeConfig
 from cluster.runtime.cgroups import Cgroups
 
-GRACE_S = 10.0
-"""Time between a task's stop signal and SIGKILL, which is Docker's default."""
-
 
 async def clean(config: NodeConfig) -> None:
     """Stop all tasks of a node and remove its networks.
@@ -33,7 +30,7 @@ async def clean(config: NodeConfig) -> None:
         DriverError: If some networks could not be removed.
     """
     cgroups = Cgroups.detect()
-    for task in await tear_down(config, GRACE_S):
+    for task in await tear_down(config):
         cgroups.remove(task)  # keep the parent cgroup, which local clusters also use
     if config.run_root == NodeConfig().run_root:  # a custom one may hold other programs' files
         remove_tree(config.run_root)

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import socket
 import time
@@ -12,6 +13,7 @@ from ipaddress import IPv4Network
 from random import Random
 
 from cluster.agent.endpoints.flow_history import FlowHistory
+from cluster.agent.state_file import StateFile
 from cluster.aio.task_group import TaskGroup
 from cluster.images.peers.provider import ClusterImages
 from cluster.model.assignment import ClusterInfo, HttpsInfo
@@ -22,6 +24,7 @@ from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.doctor.task_network_checks import check_task_network
 from cluster.node.member import conditions, description
 from cluster.node.member.addresses import Interfaces
+from cluster.node.member.agent import WORKER_DIRECTORY
 from cluster.node.member.clones import read_host
 from cluster.node.member.host_system import DataPlane
 from cluster.node.member.https_proxy import HttpsProxy
@@ -47,6 +50,8 @@ from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import kill
 
 TASKS_DIRECTORY = "tasks"
+_UNKNOWN_TASK_GRACE_S = 10.0
+"""Grace period of a task that the saved state lacks. It is Docker's default."""
 
 
 class LinuxHost:
@@ -153,14 +158,15 @@ class LinuxHost:
             partial(KernelMeter, run_root, node),
         )
 
-    async def tear_down(self, grace_s: float) -> None:
-        await tear_down(self._config, grace_s)
+    async def tear_down(self, grace_s_max: float) -> None:
+        await tear_down(self._config, grace_s_max)
 
 
-async def tear_down(config: NodeConfig, grace_s: float) -> Sequence[str]:
+async def tear_down(config: NodeConfig, grace_s_max: float = math.inf) -> Sequence[str]:
     """Stop the tasks and remove the networks of a node whose agent is not running.
 
-    No other node is notified. The tasks keep their files and cgroups, and their IDs are returned.
+    Each task gets its own stop signal, and its own grace period up to `grace_s_max` seconds. No
+    other node is notified. The tasks keep their files and cgroups, and their IDs are returned.
 
     Raises:
         DriverError: If some networks could not be removed.
@@ -169,9 +175,12 @@ async def tear_down(config: NodeConfig, grace_s: float) -> Sequence[str]:
         remove_floating_addresses()
     runtime = SupervisedRuntime(config.data_root / TASKS_DIRECTORY)
     tasks = await runtime.adopt()
+    saved = StateFile(config.data_root / WORKER_DIRECTORY).load()
+    stops = {str(it.id): (it.spec.stop_signal, it.spec.stop_grace_s) for it in saved.tasks()}
     async with TaskGroup() as group:
         for task in tasks:
-            group.create_task(runtime.stop(task, signal="", grace_s=grace_s))
+            signal, grace_s = stops.get(task, ("", _UNKNOWN_TASK_GRACE_S))
+            group.create_task(runtime.stop(task, signal=signal, grace_s=min(grace_s, grace_s_max)))
     await runtime.close()
     await KernelDriver(config.run_root, node=config.node_namespace).apply(NodePlan())
     if config.run_root == NodeConfig().run_root:  # a custom one may hold other programs' sockets

@@ -136,7 +136,7 @@ class HostSystem(Protocol):
         """
         ...
 
-    async def tear_down(self, grace_s: float) -> None:
+    async def tear_down(self, grace_s_max: float) -> None:
         """Stop the tasks and remove the networks while no agent runs, and notify no other node.
 
         Raises:

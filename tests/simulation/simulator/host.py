@@ -321,7 +321,7 @@ class SimulatedHost:
             lambda _: _ZeroMeter(),
         )
 
-    async def tear_down(self, grace_s: float) -> None:
+    async def tear_down(self, grace_s_max: float) -> None:
         self._machine.runtime.kill_all()
         await self._machine.driver.apply(NodePlan())
 
