@@ -27,6 +27,8 @@ _CREDENTIALS = struct.Struct("3i")
 """Layout of SO_PEERCRED: PID, UID and GID (unix(7))."""
 _PROGRAM = Path(__file__).with_name("__main__.py")
 _IMPORT_ROOT = _PROGRAM.parents[2]
+_LIBRARY_INDEX = Path("/etc/ld.so.cache")
+"""Package managers rewrite this file after each change of a shared library (ldconfig(8))."""
 _SHARED_SOURCES = (
     "__init__.py",
     "access.py",
@@ -55,11 +57,14 @@ def source_files(package: str) -> list[Path]:
 
 @functools.cache
 def code_version(package: str) -> str:
-    """Return a digest of the Python version and the source files of the sidecar in `package`.
+    """Return a digest of the code that a new process of the sidecar in `package` would run.
 
-    An upgrade replaces a running sidecar only if this digest changes.
+    It covers Python, the host's shared libraries and the source files. A daemon that starts
+    replaces a running sidecar only if this digest has changed.
     """
     digest = blake2b(sys.version.encode(), digest_size=4)
+    with contextlib.suppress(OSError):  # only glibc has that file
+        digest.update(str(_LIBRARY_INDEX.stat().st_mtime_ns).encode())
     for path in source_files(package):
         digest.update(path.read_bytes())
     return digest.hexdigest()

@@ -40,6 +40,19 @@ def test_code_version_covers_every_imported_module(package: str) -> None:
     assert set(map(Path, imported)) <= set(source_files(package))
 
 
+def test_code_version_changes_with_the_hosts_libraries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    index = tmp_path / "ld.so.cache"
+    monkeypatch.setattr(spawn, "_LIBRARY_INDEX", index)
+    version_at_start = spawn.code_version.__wrapped__
+    index.touch()
+    before = version_at_start(ProxyClient.package)
+    assert version_at_start(ProxyClient.package) == before
+    os.utime(index, (1, 1))
+    assert version_at_start(ProxyClient.package) != before
+
+
 @pytest.mark.parametrize(
     ("queued_ratio", "expected_s"),
     [(0.0, 15), (0.75, 57), (0.99, 120)],
