@@ -17,8 +17,8 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -201,7 +201,8 @@ def add(
     token = daemon.get("/swarm").text("JoinTokens.Worker")
     with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
         node = members.node_of(daemon, remote) if host.has_hivewire(remote) else ""
-        host.install(remote, package, _cache(), is_trusted=manager)
+        releases = members.other_releases(daemon, node)
+        host.install(remote, package, _cache(), is_trusted=manager, other_releases=releases)
         node = node or members.node_of(daemon, remote)  # a removed package may have left its state
         if manager:
             host.grant_access(remote, arguments)
@@ -236,10 +237,14 @@ def upgrade(
     """Install this client's version on a node, and wait until it works again.
 
     Its tasks keep running. Upgrade one node at a time: managers first, and workers behind NAT last.
+    Until the last node is upgraded, --package can return a node to the previous release.
     """
     packages.check_source(package)
     daemon, arguments = client(), _ssh_arguments(identity, ssh_option)
     with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
+        if not host.has_hivewire(remote) and host.has_cluster_state(remote):
+            # An upgrade of the distribution removes the package, which needs its Python version.
+            host.install(remote, package, _cache(), is_trusted=False)
         if not host.has_hivewire(remote) or not (node := members.node_of(daemon, remote)):
             raise remote.failure("the host is not in the cluster: use `hivewire machine add`")
         if not package and host.is_unpackaged(remote):
@@ -247,7 +252,8 @@ def upgrade(
         is_manager = members.inspect(daemon, node).text("Spec.Role") == "manager"
         if is_manager:
             members.verify_identity(daemon, remote, node)
-        host.install(remote, package, _cache(), is_trusted=is_manager)
+        releases = members.other_releases(daemon, node)
+        host.install(remote, package, _cache(), is_trusted=is_manager, other_releases=releases)
         members.admit(daemon, remote, node, [], force=force)
         members.summarize(remote, members.inspect(daemon, node))
 
@@ -327,9 +333,10 @@ def challenges() -> None:
         echo(challenge.text("Nonce"))
 
 
+@contextmanager
 def _connect(
     destination: str, arguments: Sequence[str], *, from_stdin: bool
-) -> AbstractContextManager[RemoteShell]:
+) -> Generator[RemoteShell]:
     def ask_password() -> str:
         if from_stdin:
             return sys.stdin.readline().rstrip("\n")
@@ -337,7 +344,13 @@ def _connect(
             raise CliError(f"{destination}: sudo requires a password: use --sudo-password-stdin")
         return str(click.prompt(f"[sudo] password on {destination}", hide_input=True, err=True))
 
-    return connect(destination, arguments, ask_password)
+    echo(f"{destination}: connecting")
+    with connect(destination, arguments, ask_password) as remote:
+        try:
+            yield remote
+        except KeyboardInterrupt:
+            print_step(remote, "interrupted: run the same command again to continue")
+            raise
 
 
 def _ssh_arguments(identity: str | None, options: Sequence[str]) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ Each step checks the current state first and changes only what differs. Every fu
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import click
@@ -17,14 +17,27 @@ from cluster.cli.provision.ssh import RemoteShell, stop_sharing
 from cluster.client.json_object import JsonObject, decode
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
 from cluster.model.syntax.text import printable
+from cluster.model.version import VERSION
 
 # needrestart is suspended because it would restart the host's other services.
 _APT = (
     "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y -o DPkg::Lock::Timeout=300"
 )
 _PYTHON = "/usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=\".\")'"
-_SCRATCH = 'd=$(mktemp -d /var/cache/hivewire-XXXXXX); trap "rm -r $d" EXIT; chmod 755 "$d"'
-"""Creates the directory `$d`. It is not in /tmp, which may be small or mounted with `noexec`."""
+_SCRATCH = """
+exec 9</var/cache
+flock 9
+rm -rf /var/cache/hivewire-??????
+d=$(mktemp -d /var/cache/hivewire-XXXXXX)
+trap 'rm -r "$d"' EXIT
+trap 'exit 1' HUP INT PIPE TERM
+chmod 755 "$d"
+"""
+"""Creates the directory `$d`. It is not in /tmp, which may be small or mounted with `noexec`.
+
+The script of an interrupted client may still run, so the lock waits for it. A directory that
+remains after that was left by a crash. Without the second trap, a signal would skip the first.
+"""
 _BUILD = f"""
 cat >"$d/{wheel.FILE_NAME}"
 /usr/bin/python3 -m zipfile -e "$d/{wheel.FILE_NAME}" "$d"
@@ -47,6 +60,14 @@ gpasswd -a "$SUDO_USER" "$group" >/dev/null
 echo "$SUDO_USER is in the group $group, which is equivalent to root"
 """
 """Adds the SSH user to the group of the daemon's socket, which gets one if it has none."""
+_REVOKE = """
+if [ "$(grep -s . /etc/hivewire/config.toml)" = 'socket-group = "hivewire"' ]; then
+    rm /etc/hivewire/config.toml
+    rmdir --ignore-fail-on-non-empty /etc/hivewire
+    groupdel hivewire || true
+fi
+"""
+"""Undoes `_GRANT`, unless the operator has added settings to the file."""
 
 
 def print_step(remote: RemoteShell, text: str) -> None:
@@ -69,7 +90,14 @@ def has_cluster_state(remote: RemoteShell) -> bool:
     return _succeeds(remote, "test -e /var/lib/hivewire/node.json")
 
 
-def install(remote: RemoteShell, source: str, cache: Path | None, *, is_trusted: bool) -> None:
+def install(
+    remote: RemoteShell,
+    source: str,
+    cache: Path | None,
+    *,
+    is_trusted: bool,
+    other_releases: Collection[str] = (),
+) -> None:
     """Install or upgrade hivewire on the remote host.
 
     Args:
@@ -78,39 +106,78 @@ def install(remote: RemoteShell, source: str, cache: Path | None, *, is_trusted:
             was installed there without a deb.
         cache: Directory with the packages that this cluster's managers have built, if any.
         is_trusted: Whether other hosts may install a package that this host builds.
+        other_releases: The releases of the cluster's other nodes, such as `0.5.0`.
 
     Raises:
-        CliError: If the host lacks apt or systemd, no package matches, or the installation fails.
+        CliError: If the host lacks apt or systemd, no package matches, the host cannot return to
+            that package, or the installation fails.
     """
     if not source and is_unpackaged(remote):
         print_step(remote, "hivewire was not installed from a deb package, and is not upgraded")
         return
+    python, arch = _prepare(remote)
+    before = _installed_version(remote)
+    if not source and packages.is_older(VERSION, before):
+        raise remote.failure(f"the host has the newer hivewire {before}: upgrade this client first")
+    package = packages.choose(source, python, arch) if source else None
+    is_return = _check_change(
+        remote, before, package.version if package else VERSION, other_releases
+    )
+    if package is None:
+        is_changed = _install_own(remote, python, arch, cache, is_trusted=is_trusted)
+    else:
+        is_changed = not before or before != package.version
+        if is_changed:
+            _upload(remote, package, is_return=is_return)
+    after = _installed_version(remote)
+    if not after:
+        raise remote.failure(f"invalid package {source}: it did not install hivewire")
+    if not is_changed:
+        print_step(remote, f"hivewire {after} is already installed")
+    elif is_return:
+        print_step(remote, f"returned from hivewire {before} to {after}")
+    elif before:
+        print_step(remote, f"upgraded hivewire {before} to {after}")
+    else:
+        print_step(remote, f"installed {after}")
+
+
+def _prepare(remote: RemoteShell) -> tuple[str, str]:
+    """Install Python if it is missing, and return its version and the host's architecture."""
     if not _succeeds(remote, "command -v apt-get && test -d /run/systemd/system"):
         raise remote.failure(
             "the installation requires apt and a running systemd. Install hivewire manually, start "
             "its daemon, and run this command again without --package"
         )
     if not _succeeds(remote, "test -x /usr/bin/python3"):
+        print_step(remote, "installing python3")
         remote.run(_apt_install("python3"))
-        print_step(remote, "installed python3")
     python, _, arch = remote.run(f"{_PYTHON}; dpkg --print-architecture").partition("\n")
-    before = _installed_version(remote)
-    if not source:
-        is_changed = _install_own(remote, python, arch, cache, is_trusted=is_trusted)
-    else:
-        package = packages.choose(source, python, arch)
-        is_changed = not before or before != package.version
-        if is_changed:
-            _upload(remote, package)
-    after = _installed_version(remote)
-    if not after:
-        raise remote.failure(f"invalid package {source}: it did not install hivewire")
-    if not is_changed:
-        print_step(remote, f"hivewire {after} is already installed")
-    elif before:
-        print_step(remote, f"upgraded hivewire {before} to {after}")
-    else:
-        print_step(remote, f"installed {after}")
+    return python, arch
+
+
+def _check_change(
+    remote: RemoteShell, before: str, after: str, other_releases: Collection[str]
+) -> bool:
+    """Announce an upgrade that cannot be undone, and return whether a change is a downgrade.
+
+    The protocol level rises with the last node of a release, so a node can return to a release for
+    as long as another one runs it. An empty version is unknown, and apt then refuses a downgrade.
+
+    Raises:
+        CliError: If `after` is older than `before`, and no other node runs that release.
+    """
+    if not before or not after:
+        return False
+    old, new = packages.release_of(before), packages.release_of(after)
+    if packages.is_older(new, old) and new not in other_releases:
+        raise remote.failure(
+            f"cannot return from {old} to {new}, because no other node runs {new}. To go back, "
+            f"restore a backup that {new} has made on a new cluster"
+        )
+    if packages.is_older(old, new) and old not in other_releases:
+        print_step(remote, f"no other node runs {old}, so none can return to it after this upgrade")
+    return packages.is_older(new, old)
 
 
 def _install_own(
@@ -125,32 +192,32 @@ def _install_own(
     # Different code can have the same version, so the wheels' lists of files are compared too.
     if before == package.version and wheel.fingerprint(record) == build:
         return False
-    if packages.is_newer(before):
-        raise remote.failure(f"the host has the newer hivewire {before}: upgrade this client first")
     if cache and Path(package.location).exists():
         _upload(remote, package)
         return True
     if not _succeeds(remote, "/usr/bin/python3 -c 'import ensurepip'"):
-        remote.run(_apt_install("python3-venv"))
-        print_step(remote, "installed python3-venv")
+        print_step(remote, "installing python3-venv")
+        remote.run(f"{_apt_install('python3-venv')}; apt-mark auto python3-venv")
     print_step(remote, f"building the package for Python {python} on {arch}; this takes a minute")
     # Other hosts install a cached package as root, so it must not come from an untrusted host.
     download = 'base64 "$d"/*.deb' if cache and is_trusted else ""
-    output = remote.run(f"{_SCRATCH}; {_BUILD}; {_install_deb()}; {download}", wheel.pack(files))
+    script = f"{_SCRATCH}{_BUILD}; {_install_deb(is_return=False)}; {download}"
+    output = remote.run(script, wheel.pack(files))
     if download:
         packages.keep(package, output)
     return True
 
 
-def _upload(remote: RemoteShell, package: packages.Package) -> None:
+def _upload(remote: RemoteShell, package: packages.Package, *, is_return: bool = False) -> None:
     data = packages.read(package)
     print_step(remote, f"installing the package {package.version}")
-    remote.run(f'{_SCRATCH}; cat >"$d/hivewire.deb"; {_install_deb()}', data)
+    remote.run(f'{_SCRATCH}cat >"$d/hivewire.deb"; {_install_deb(is_return=is_return)}', data)
 
 
-def _install_deb() -> str:
+def _install_deb(*, is_return: bool) -> str:
     """Return a script that installs the deb in `$d`, and prints only to standard error."""
-    install = _apt_install('--reinstall --install-recommends "$d"/*.deb')
+    downgrade = "--allow-downgrades " if is_return else ""
+    install = _apt_install(f'{downgrade}--reinstall --install-recommends "$d"/*.deb')
     # The daemon runs its own HAProxy, so Debian's unit would only use memory.
     return (
         f"had_haproxy=$(ls /usr/sbin/haproxy 2>/dev/null || true); {{ {install}; }} >&2; "
@@ -173,11 +240,13 @@ def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
     if not _installed_version(remote):
         print_step(remote, "hivewire was not installed from a deb package, and stays installed")
     elif not with_volumes and (volumes := remote.run("hivewire volume ls -q").split()):
+        print_step(remote, "removing hivewire")
         remote.run(f"{_APT} remove hivewire")
         print_step(remote, f"removed hivewire, kept the volumes {', '.join(volumes)}")
         print_step(remote, "to delete them, run `apt-get purge hivewire` on the host")
     else:
-        remote.run(f"{_APT} purge hivewire")
+        print_step(remote, "removing hivewire")
+        remote.run(f"{_APT} purge hivewire; {_REVOKE}")
         print_step(remote, "removed hivewire and /var/lib/hivewire")
 
 
@@ -210,6 +279,7 @@ def run_doctor(remote: RemoteShell) -> list[JsonObject]:
     Raises:
         CliError: If the command prints no findings or invalid JSON.
     """
+    print_step(remote, "running `hivewire doctor`")
     result = remote.attempt("hivewire doctor --format json")
     if not result.output:
         raise remote.failure(result.errors)

@@ -16,6 +16,8 @@ from cluster.client.json_object import JsonObject
 from cluster.model.labels import UNCHECKED_LABEL
 
 WAIT_S, POLL_S = 60.0, 0.2
+REPORT_INTERVAL_S = 5.0
+"""Shortest time before and between the lines that say what a command waits for."""
 LINK_CHECKS_MAX, LINK_PAUSE_S = 3, 1.0
 """Number of attempts to check a new node's connectivity, and the seconds between attempts.
 
@@ -52,6 +54,12 @@ def node_ids(daemon: Client) -> set[str]:
     return {node.text("ID") for node in daemon.get("/nodes").items()}
 
 
+def other_releases(daemon: Client, node: str) -> set[str]:
+    """Return the releases that the cluster's nodes other than `node` run, such as `0.5.0`."""
+    others = (it for it in daemon.get("/nodes").items() if it.text("ID") != node)
+    return {it.text("Description.Engine.EngineVersion") for it in others}
+
+
 def join(
     daemon: Client, remote: RemoteShell, token: str, address: str, flags: Sequence[str]
 ) -> str:
@@ -66,6 +74,7 @@ def join(
     """
     address = address or inspect(daemon, own_id(daemon)).text("ManagerStatus.Addr")
     known = node_ids(daemon)
+    print_step(remote, f"joining at {address}")
     host.join(remote, token, ["--availability=pause", *flags, "--", address])
     node = node_of(daemon, remote)
     if not node or node in known:
@@ -204,9 +213,12 @@ def set_role(daemon: Client, remote: RemoteShell, node: str, role: str) -> None:
 def wait(remote: RemoteShell, obstacle: Callable[[], str], timeout_s: float) -> None:
     """Poll `obstacle` until it returns an empty string, or raise `CliError` after `timeout_s`.
 
-    API errors, such as those during a leader election, are retried.
+    API errors, such as those during a leader election, are retried. An obstacle that lasts is
+    printed, without the sentences that say how to give up.
     """
     deadline = time.monotonic() + timeout_s
+    next_report = time.monotonic() + REPORT_INTERVAL_S
+    reported = ""
     while True:
         try:
             found = obstacle()
@@ -216,6 +228,10 @@ def wait(remote: RemoteShell, obstacle: Callable[[], str], timeout_s: float) -> 
             return
         if time.monotonic() > deadline:
             raise remote.failure(f"timed out after {timeout_s:g} s: {found}")
+        if found != reported and time.monotonic() > next_report:
+            print_step(remote, f"waiting: {found.partition('. ')[0]}")
+            next_report = time.monotonic() + REPORT_INTERVAL_S
+            reported = found
         time.sleep(POLL_S)
 
 

@@ -120,9 +120,14 @@ def keep(package: Package, encoded: str) -> None:
             path.hardlink_to(file.name)
 
 
-def is_newer(version: str) -> bool:
-    """Return whether a version in dpkg's format belongs to a later release than this client."""
-    return _numbers(version.partition("+")[0]) > _numbers(VERSION)
+def release_of(version: str) -> str:
+    """Return the release of a version in dpkg's format: `0.5.0` for `0.5.0+py3.11`."""
+    return version.partition("+")[0]
+
+
+def is_older(version: str, other: str) -> bool:
+    """Return whether `version` belongs to an earlier release than `other`."""
+    return _numbers(release_of(version)) < _numbers(release_of(other))
 
 
 def read(package: Package) -> bytes:

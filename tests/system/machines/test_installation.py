@@ -259,7 +259,15 @@ def test_machine_add_upgrades_node_with_newer_package(
         assert "upgraded" in manager.run(f"{client} {add} {PACKAGES}")
         assert elder.run(command) == "hello"
         assert elder.run("hivewire service ps -q kept") == tasks
-        assert "downgraded" in manager.run(f"{client} {add} /root/old.deb", status=1)
+
+        upgrade = f"{client} machine upgrade {old.address} --package"
+        assert "returned" in manager.run(f"{upgrade} /root/old.deb")
+        assert elder.run(command) == "hello"
+        assert "none can return" not in manager.run(f"{upgrade} {PACKAGES}")
+        last = f"{client} machine upgrade {elder.address} --package {PACKAGES}"
+        assert "none can return" in manager.run(last)
+        assert "no other node runs" in manager.run(f"{upgrade} /root/old.deb", status=1)
+        assert elder.run("hivewire service ps -q kept") == tasks
 
 
 @pytest.mark.thorough

@@ -73,7 +73,8 @@ def test_cluster_is_set_up_used_and_removed_from_a_laptop(site: Site) -> None:
         laptop.run("echo x | hivewire secret create key -")
         assert "last node" in laptop.run("hivewire machine rm admin@s1", status=1)
         laptop.run("hivewire secret rm key; hivewire machine rm admin@s1")
-        s1.run("test ! -e /var/lib/hivewire")
+        s1.run("test ! -e /var/lib/hivewire; test ! -e /etc/hivewire")
+        s1.run("getent group hivewire", status=2)
         assert "s1" not in laptop.run("hivewire context ls")
 
 
@@ -145,4 +146,5 @@ def test_interrupted_init_completes_on_a_minimal_server(site: Site, tmp_path: Pa
         laptop.run("systemctl kill --signal KILL init")
         laptop.run("hivewire machine init admin@bare")
         assert nodes(laptop) == {"bare": "Ready Active Leader"}
+        assert server.run("find /var/cache -name 'hivewire*'") == ""
         server.run("crun --version; haproxy -v; ! systemctl is-enabled haproxy")

@@ -64,6 +64,8 @@ def test_machine_upgrade_keeps_requests_tasks_data_and_policies(world: World) ->
         world.run("swarm backup ~/before-upgrade.backup", OLD_CLIENT)
         upgrade(world, "cloud")
         check_both_clients(world, tag="mixed")
+        return_to_previous_release(world, "cloud")
+        upgrade(world, "cloud")
         upgrade(world, "rented")
         upgrade(world, "home")
         assert not visits.failures
@@ -157,6 +159,12 @@ def upgrade(world: World, name: str) -> None:
     logger.info("%s", output)
     assert f"upgraded hivewire {previous_release.RELEASE}" in output
     assert VERSION in world.run(f"node ls --filter name={name}")
+
+
+def return_to_previous_release(world: World, name: str) -> None:
+    address = world.servers[name].address
+    assert "returned" in world.run(f"machine upgrade --package {OLD_PACKAGE} admin@{address}")
+    assert previous_release.RELEASE in world.run(f"node ls --filter name={name}")
 
 
 def check_both_clients(world: World, tag: str) -> None:
