@@ -5,26 +5,38 @@ published port: the daemon, the zygote, the DNS sidecar, the HTTPS proxy, a shim
 Pages that they share count once (`Pss_Anon`, proc(5)). Unlike the whole PSS, this figure does not
 depend on the host's other processes. An earlier release runs the same service as the peer.
 
-CPU usage is that of all processes of a node, among three managers and two workers without services.
+CPU usage is that of all processes of a node, in a cluster of 15 nodes that runs a global service
+with a published port. The cost of a join is what the median worker spends when another one joins.
+The peer is the release with the lowest cost so far. Runs alternate, and medians are reported.
 """
 
 from __future__ import annotations
 
 import time
+from functools import partial
 from pathlib import Path
+from statistics import median
 
 from bench.reporting.output import print_line, ratio, value
 from bench.support.baseline import baseline_code
+from bench.support.fleet import CpuMeter, Fleet, running_fleet
 from bench.support.hosts import node_pids, running_hosts
 from bench.support.processes import cpu_by_namespace_s, pid_namespace, process_name, pss
-from tests.e2e.lab import wait_until
+from tests.e2e.lab import leader, wait_until
 from tests.support.clusters.base import fetch_responses
 from tests.system.applications.lab import Node
 
+CPU_BASELINE = "0.4.0"
+NODES = 15
+JOINS = 3
+RUNS = 3
 SETTLE_S = 10.0
-MEASURE_S = 30.0
+MEASURE_S = 60.0
+"""The period of a daemon's slowest routine check."""
 _PORT = 8080
 _MB_PER_MIB = 2**20 / 1e6
+_CpuUsage = dict[str, float]
+"""The figures of one run, by metric name."""
 
 
 def main() -> None:
@@ -34,15 +46,54 @@ def main() -> None:
 
 
 def _report_cpu() -> None:
-    with running_hosts(3, 2) as (leader, follower, _, worker, _):
-        time.sleep(SETTLE_S)
+    ours, peers = list[_CpuUsage](), list[_CpuUsage]()
+    with baseline_code(CPU_BASELINE) as code:
+        for _ in range(RUNS):
+            peers.append(_measure_cpu(code))
+            ours.append(_measure_cpu(None))
+    for metric in ours[0]:
+        ratio(metric, median(it[metric] for it in ours), median(it[metric] for it in peers))
+
+
+def _measure_cpu(code: Path | None) -> _CpuUsage:
+    with running_fleet(NODES, code) as fleet:
+        members, joiners = fleet.workers[:-JOINS], fleet.workers[-JOINS:]
+        fleet.create_network("net")
+        fleet.create_service("global", "net", port=_PORT, replicas=None)
+        fleet.join(members, "Worker")
+        _wait_for_tasks(fleet, NODES - JOINS)
+
+        def join(node: Node) -> None:
+            expected = len(fleet.running_tasks()) + 1
+            fleet.join([node], "Worker")
+            _wait_for_tasks(fleet, expected)
+
+        meter = CpuMeter(members, SETTLE_S)
+        join_ms = median(meter.cost_ms(partial(join, node)) for node in joiners)
         before_s = cpu_by_namespace_s()
         time.sleep(MEASURE_S)
         after_s = cpu_by_namespace_s()
-        for role, node in (("leader", leader), ("follower", follower), ("worker", worker)):
+
+        def percent(node: Node) -> float:
             namespace = pid_namespace(node.pid)
-            used_s = after_s[namespace] - before_s[namespace]
-            value(f"idle_{role}_cpu_percent", 100 * used_s / MEASURE_S)
+            return 100 * (after_s[namespace] - before_s[namespace]) / MEASURE_S
+
+        leading = leader(fleet.manager.api)
+        usage = {
+            "idle_worker_cpu_percent": median(map(percent, fleet.workers)),
+            "idle_leader_cpu_percent": next(
+                percent(it) for it in fleet.nodes if it.name == leading
+            ),
+            "idle_join_ms": join_ms,
+        }
+        shown = ", ".join(f"{metric} {figure:.2f}" for metric, figure in usage.items())
+        print_line(f"{fleet.manager.get('/version').text('Version')}: {shown}")
+        return usage
+
+
+def _wait_for_tasks(fleet: Fleet, count: int) -> None:
+    fleet.wait(f"{count} tasks run", lambda: len(fleet.running_tasks()) == count)
+    time.sleep(SETTLE_S)
 
 
 def _report_memory() -> None:

@@ -12,10 +12,10 @@ from tests.support import previous_release
 
 
 @contextmanager
-def baseline_code() -> Generator[Path]:
-    """Yield a directory for PYTHONPATH that has the code of `previous_release.RELEASE`."""
+def baseline_code(release: str = previous_release.RELEASE) -> Generator[Path]:
+    """Yield a directory for PYTHONPATH that has the code of a release."""
     with tempfile.TemporaryDirectory(prefix="hivewire-bench-") as name:
-        code = previous_release.unpack(Path(name, "code"))
+        code = previous_release.unpack(Path(name, "code"), release)
         # A process that compiles its modules needs more time and memory.
         for root in (code, previous_release.CHECKOUT):
             for package in ("cluster", "dataplane", "gossip"):

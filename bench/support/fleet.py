@@ -16,6 +16,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import cycle
+from pathlib import Path
 from typing import Any, TypeVar
 
 from bench.reporting.output import print_line
@@ -226,14 +227,19 @@ class CpuMeter:
 
 
 @contextmanager
-def running_fleet(size: int) -> Generator[Fleet]:
-    """Boot `size` nodes and join the managers. The workers are left to the caller to join."""
+def running_fleet(size: int, code: Path | None = None) -> Generator[Fleet]:
+    """Boot `size` nodes and join the managers. The workers are left to the caller to join.
+
+    The nodes import hivewire from the directory `code`, if given, instead of this checkout.
+    """
     # A node dies with the thread that booted it, so the pool must outlive the lab.
     with (
         ThreadPoolExecutor(size + 1) as pool,
         powered_off_lab(managers=MANAGERS, workers=size - MANAGERS) as lab,
     ):
         fleet = Fleet(lab.nodes, pool)
+        for node in lab.nodes if code else ():
+            node.environment["PYTHONPATH"] = str(code)
         fleet.power_on(lab.nodes)
         first = fleet.manager
         first.api.call("POST", "/swarm/init", {"AdvertiseAddr": first.address})
