@@ -10,6 +10,7 @@ Invariants:
   to the tasks since.
 - A node's fault yields only a problem whose subject is that node, unless another node has the same
   fault with the same service.
+- A consequence has the remedy of its cause, and no remedy needs a leader while there is none.
 - Waiting times start at timestamps of the managers, which a worker cannot choose.
 
 Source: `docs/decisions/0058-one-account-of-health.md`.
@@ -20,11 +21,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from cluster.control.problem_rules.causes import with_causes
 from cluster.control.problem_rules.nodes import (
     ingress_problems,
     local_problems,
     node_problems,
     overlap_problems,
+    quorum_problems,
 )
 from cluster.control.problem_rules.observations import Observations, unreachable_nodes
 from cluster.control.problem_rules.services import (
@@ -33,21 +36,15 @@ from cluster.control.problem_rules.services import (
     unmounted_volume_problems,
 )
 from cluster.control.slots import should_run
-from cluster.model.faults import STORAGE_FAULTS, FaultKind, safe_identifier
+from cluster.model.faults import FaultKind, safe_identifier
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Severity
-from cluster.model.problems import Problem, problem
-from cluster.model.task import Reason, guest_state
+from cluster.model.problems import AWAIT_LEADER, NODE_REMEDIES_WITHOUT_LEADER, Problem, problem
+from cluster.model.task import guest_state
 from cluster.state.snapshot import Snapshot
 
 _OF_SERVICES = (FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED)
 """Faults of a service, which every node that proxies its requests may report."""
-_STORAGE_SYMPTOMS = (
-    "replica-failed", "replica-restarted", "replica-unhealthy", "replica-slow", "replica-stuck",
-    "service-down", "no-ready-replica", "job-failed", "job-stuck",
-)  # fmt: skip
-"""Problems that faulty storage can cause, if their reason is one of `_STORAGE_REASONS`."""
-_STORAGE_REASONS = (Reason.NONE, Reason.EXITED, Reason.UNHEALTHY)
 
 
 def find_problems(
@@ -58,6 +55,7 @@ def find_problems(
     found = list(local_problems(snapshot, seen, unreachable))
     for node in snapshot.nodes.values():
         found += node_problems(node, snapshot, seen, unreachable)
+    found += quorum_problems(snapshot, seen)
     found += overlap_problems(snapshot)
     if of_services:
         for service in snapshot.services.values():
@@ -68,10 +66,11 @@ def find_problems(
     found += _guest_problems(snapshot, unreachable)
     if seen.info is not None:
         found += ingress_problems(seen.info, snapshot, unreachable)
-    merged = _merged(_with_storage_remedies(found), snapshot)
+    merged = _merged(found, snapshot)
     # Some faults are mere facts, such as that a node holds a floating address.
     wrong = [it for it in merged if it.severity is not Severity.OK]
-    return sorted(wrong, key=lambda it: (it.severity is not Severity.ERROR, it.subject))
+    wrong.sort(key=lambda it: (it.severity is not Severity.ERROR, it.subject))
+    return with_causes([_without_leader(it) for it in wrong] if seen.lacks_leader else wrong)
 
 
 def _guest_problems(snapshot: Snapshot, unreachable: frozenset[str]) -> Iterator[Problem]:
@@ -84,7 +83,8 @@ def _guest_problems(snapshot: Snapshot, unreachable: frozenset[str]) -> Iterator
         state = "lost" if task.node in unreachable else guest_state(task)
         if state in ("lost", "disconnected"):
             name = safe_identifier(task.service_name)
-            yield problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name)
+            found = problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name)
+            yield replace(found, origins=(task.node or "",))
 
 
 def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem]:
@@ -108,16 +108,8 @@ def _merged(problems: Iterable[Problem], snapshot: Snapshot) -> Iterator[Problem
             yield replace(first, subject=f"service {service.spec.name}", node="", cause=cause)
 
 
-def _with_storage_remedies(problems: list[Problem]) -> list[Problem]:
-    """Give a replica that fails on faulty storage the remedy of that storage.
-
-    Its own remedy, such as a longer start period, would treat a symptom.
-    """
-    of_storage = (found for found in problems if found.kind in STORAGE_FAULTS)
-    cause_by_service = {service: cause for cause in of_storage for service in cause.services}
-    explained: list[Problem] = []
-    for found in problems:
-        is_symptom = found.kind in _STORAGE_SYMPTOMS and found.reason in _STORAGE_REASONS
-        cause = cause_by_service.get(found.services[0]) if is_symptom else None
-        explained.append(found if cause is None else replace(found, remedy=cause.remedy))
-    return explained
+def _without_leader(found: Problem) -> Problem:
+    """Return a problem with a remedy that works while the cluster accepts no changes."""
+    if found.subject.startswith("node "):
+        return replace(found, remedy=NODE_REMEDIES_WITHOUT_LEADER.get(found.kind, found.remedy))
+    return replace(found, remedy=AWAIT_LEADER)

@@ -16,7 +16,10 @@ from cluster.model.syntax.text import printable
 from cluster.model.task import Reason
 
 WARNING, ERROR = Severity.WARNING, Severity.ERROR
+FRAGILE_MANAGER_COUNT = 2
+"""The number of managers that tolerates no failure, and fails twice as often as one."""
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
+_RESTORE_NODE = "Restore the node, or remove it"
 _BETWEEN = "in both directions between {node} and {subject}, and run `hivewire doctor` on both"
 _ACME = (
     "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service. For "
@@ -385,8 +388,16 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "has no session with a manager, so it receives no changes and its view may be outdated",
         (
-            "Run `hivewire doctor` on {node}, which tests the managers' control ports, and on a "
-            "manager. If their addresses have changed, run `hivewire swarm join ADDRESS` on {node}"
+            "Start or reconnect the managers. `hivewire doctor` on {node} tests their control "
+            "ports. If their addresses have changed, run `hivewire swarm join ADDRESS` on {node}"
+        ),
+    ),
+    "two-managers": (
+        WARNING,
+        "has two managers, so the loss of either one stops all changes and replacements",
+        (
+            "Add a third with `hivewire machine add --manager USER@HOST` or `hivewire node promote "
+            "NODE`, or keep only one with `hivewire node demote NODE`"
         ),
     ),
     "node-down": (
@@ -485,21 +496,13 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "has several holders, which do not hear each other",
         "Check that the holders in `hivewire address ls` share one layer-2 segment",
     ),
-    "guest-lost": (
-        ERROR,
-        "is lost, because its node does not respond",
-        "Restore the node, or run `hivewire network detach {guest}` and attach it to another one",
-    ),
+    "guest-lost": (ERROR, "is lost, because its node does not respond", _RESTORE_NODE),
     "guest-disconnected": (
         WARNING,
         "is disconnected",
         "Start the guest and attach it again, or remove it with `hivewire network detach {guest}`",
     ),
-    "replica-lost": (
-        ERROR,
-        "has lost {replica}: {error}",
-        "Restore the node. Replicas that are not bound to it are replaced after a delay",
-    ),
+    "replica-lost": (ERROR, "has lost {replica}: {error}", _RESTORE_NODE),
     "replica-failed": (ERROR, "is missing {replica}, which has failed: {error}", _LOGS),
     "replica-restarted": (WARNING, "has just restarted {replica}: {error}", _LOGS),
     "replica-unhealthy": (ERROR, "has a failing health check in {replica}: {error}", _LOGS),
@@ -633,6 +636,34 @@ BREAKS_LINKS = frozenset[str]({
     FaultKind.MANAGER_LOCKED, "daemon-stopped", "needs-encryption",
 })  # fmt: skip
 """The kinds that explain why a node fails the link checks of `hivewire doctor`."""
+STOPS_NODE = frozenset[str]({
+    FaultKind.DATA_PLANE_FAILED, FaultKind.SIDECAR_FAILED, FaultKind.HOST_IS_COPY,
+    FaultKind.HOST_CHANGED, FaultKind.IDENTITY_DAMAGED, FaultKind.MANAGER_LOCKED,
+    FaultKind.DISK_NOT_MOUNTED, FaultKind.DISK_READ_ONLY, "node-down", "node-unreachable",
+    "needs-encryption", "no-encryption",
+})  # fmt: skip
+"""The kinds with which a node does not serve, or can start no task."""
+FAILS_REQUESTS = frozenset[str]({
+    FaultKind.SERVER_ERRORS, FaultKind.TLS_SECRET_EXPIRED, "hostname-not-served",
+    "certificate-failed", "certificate-expired", "haproxy-nowhere", "no-ready-replica",
+})  # fmt: skip
+"""The kinds with which a service fails its clients, although its replicas accept connections."""
+
+AWAIT_LEADER = "Restore the leader first. `hivewire doctor` then prints the remedy"
+_START_NODE = "Start the host and its daemon, and run `hivewire doctor` there"
+NODE_REMEDIES_WITHOUT_LEADER: Mapping[str, str] = {
+    "node-down": _START_NODE,
+    "manager-unreachable": _START_NODE,
+    **dict.fromkeys(
+        (
+            FaultKind.TASK_NETWORK_FAILED, FaultKind.ADDRESS_HOOK_FAILED, FaultKind.NOT_LISTENING,
+            FaultKind.SERVER_ERRORS, FaultKind.NO_RESPONSES, FaultKind.TLS_SECRET_EXPIRED,
+            FaultKind.ANONYMOUS_VOLUME, "needs-encryption", "subnet-overlap",
+        ),
+        AWAIT_LEADER,
+    ),
+}  # fmt: skip
+"""Replaces the remedies that need a leader. Problems without a node all get `AWAIT_LEADER`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -643,7 +674,7 @@ class Problem:
     """A key of `KINDS`."""
     severity: Severity
     subject: str
-    """What has the problem, such as `node w1`, `service web`, `address 192.0.2.9` or `guest vm`."""
+    """What has the problem, such as `node w1`, `service web`, `guest vm` or `the cluster`."""
     cause: str
     """The rest of a sentence that begins with `subject`."""
     remedy: str
@@ -652,7 +683,11 @@ class Problem:
     services: tuple[str, ...] = ()
     """The IDs of the services that are affected."""
     reason: Reason = Reason.NONE
-    """The code of the task's error that `cause` quotes, if any."""
+    """The code of the task's error that `cause` quotes. A node's full disk has `DISK_FULL`."""
+    origins: tuple[str, ...] = ()
+    """The IDs of the nodes on which it arises. An empty ID stands for an unknown node."""
+    caused_by: int | None = None
+    """For a consequence, the index of its root cause among all problems. It has that remedy."""
 
     @property
     def text(self) -> str:
@@ -666,7 +701,8 @@ def problem(
     """Return a problem whose subject is `about`, with `values` inserted into the kind's texts."""
     severity, cause, remedy = KINDS[kind]
     cause, remedy = printable(cause.format_map(values)), remedy.format_map(values)
-    return Problem(str(kind), severity, about, cause, remedy, node_id, services)
+    origins = (node_id,) if node_id else ()
+    return Problem(str(kind), severity, about, cause, remedy, node_id, services, origins=origins)
 
 
 def task_remedy(reason: str, service: str, *, is_pending: bool = False) -> str:

@@ -19,6 +19,13 @@ A manager knows the problems of the whole cluster. A worker knows its own, those
 which nodes are down. A problem that a node reports names that node, and the managers cannot verify
 it. A node without a session cannot report, so run `hivewire doctor` on a node that is down, too.
 
+A problem that another one explains is listed below that cause, and has its remedy instead of the
+one in the tables. It keeps its severity. In the output of `doctor --format json`, it follows its
+cause, and names it in `CausedBy`. While there is no leader, remedies that need one are withheld.
+
+`doctor` exits with status 1 if it lists an error, and otherwise with 125 if the daemon cannot be
+reached or does not respond within a minute.
+
 An update, a drain or a join is no problem unless it stalls for 20 seconds. A replica may take five
 minutes to start while others serve. A restart or a rollback stays listed for 45 seconds.
 

@@ -26,4 +26,4 @@ def test_doctor_reports_error_when_joined_host_has_no_daemon(tmp_path: Path) -> 
 def test_doctor_command_runs_without_daemon(tmp_path: Path) -> None:
     asked = CliRunner().invoke(main, ["-H", f"unix://{tmp_path}/none", "doctor"])
     assert "all required features are available" in asked.output
-    assert asked.exit_code == int("\nerror" in asked.output)
+    assert asked.exit_code == (1 if "\nerror" in asked.output else 125)

@@ -58,13 +58,21 @@ def printed_commands(output: str, heading: str) -> list[str]:
 
 
 def findings(node: Host) -> list[tuple[str, str]]:
-    """Return the check or kind, and the text, of each warning and error of `doctor`."""
-    found = node.get("/hivewire/doctor").items()
-    return [
-        (it.text("Check"), it.text("Text"))
-        for it in found
-        if it.text("Severity") != "ok" and not it.text("Text").startswith(OF_THE_TEST_HOST)
-    ]
+    """Return the check or kind, and the text, of each warning and error of `doctor`.
+
+    The text of a consequence is followed by that of its cause, which has the remedy.
+    """
+    found: list[tuple[str, str]] = []
+    cause = ""
+    for finding in node.get("/hivewire/doctor").items():
+        text = finding.text("Text")
+        if finding.text("CausedBy"):
+            text = f"{text}. {cause}"
+        else:
+            cause = text
+        if finding.text("Severity") != "ok" and not text.startswith(OF_THE_TEST_HOST):
+            found.append((finding.text("Check"), text))
+    return found
 
 
 def wait_for_remedy(node: Host, check: str, saying: str = "") -> Remedy:
@@ -103,4 +111,4 @@ def remedied(node: Host, check: str, saying: str = "") -> Generator[Remedy]:
         saying: The words of the remedy that the block follows, unless it runs a quoted command.
     """
     yield wait_for_remedy(node, check, saying)
-    wait_until_ended(node, check, *KINDS)
+    wait_until_ended(node, check, *KINDS.keys() - {"two-managers"})  # a test may have chosen two

@@ -6,7 +6,7 @@ contacting a manager, so that an operator can compare nodes that disagree.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,7 @@ from cluster.api.http.errors import NOT_PART_OF_SWARM, NodeRoleError
 from cluster.api.http.reader_slots import SCANS
 from cluster.api.http.request import json_response
 from cluster.api.http.routes import RouteTable
+from cluster.control.problem_rules.causes import LINK_CHECKS, SESSION_CHECK, with_causes
 from cluster.model.errors import NotFoundError, UnavailableError
 from cluster.model.node import Finding, Severity
 from cluster.model.problems import BREAKS_LINKS, Problem
@@ -39,7 +40,6 @@ _PARTIAL = (
     "this node knows only its own problems and which nodes are down: run `hivewire doctor` on a "
     "manager for the whole cluster"
 )
-_LINK_CHECKS = ("gossip", "data", "encryption", "managers")
 
 routes = RouteTable()
 
@@ -57,20 +57,18 @@ async def run_diagnostics(backend: StoreAndLocal, request: web.Request) -> web.R
             for problem in problems
         ]
     names = {str(key): node.description.hostname for key, node in view.snapshot.nodes.items()}
-    found = with_problems(found, problems, hostname, names)
     if backend.membership().node and not view.snapshot.index:
-        found.append(Finding(hostname, "scope", Severity.OK, _PARTIAL))
-    return json_response(
-        [{"Node": f.node, "Check": f.check, "Severity": f.severity, "Text": f.text} for f in found]
-    )
+        found = [*found, Finding(hostname, "scope", Severity.OK, _PARTIAL)]
+    return json_response(list(report(found, problems, hostname, names)))
 
 
-def with_problems(
-    checked: Iterable[Finding], problems: Iterable[Problem], hostname: str, names: Mapping[str, str]
-) -> list[Finding]:
-    """Return the checks' findings and the problems, without link failures that these explain.
+def report(
+    checked: Sequence[Finding], problems: Sequence[Problem], hostname: str, names: Mapping[str, str]
+) -> Iterator[Json]:
+    """Yield the API's findings: the checks and the problems, each followed by its consequences.
 
-    A failed link check can only suspect the firewall.
+    A consequence has no remedy, and the name of its cause in `CausedBy`. A failed check that an
+    error explains is left out, because it would add only a wrong remedy.
 
     Args:
         checked: The results of the active checks.
@@ -78,17 +76,57 @@ def with_problems(
         hostname: This node's hostname.
         names: The hostname of each node, by ID.
     """
-    found: list[Finding] = []
-    for it in problems:
-        node = names.get(it.node, hostname) if it.subject.startswith("node ") else ""
-        found.append(Finding(node, it.kind, it.severity, f"{it.text}. {it.remedy}"))
-    explained = {it.node for it in found if it.check in BREAKS_LINKS}
+    yield from (_finding_view(it) for it in checked if it.severity is Severity.OK)
+    failed = [it for it in checked if it.severity is not Severity.OK]
+    findings = list(failed)
+    candidates = [_as_problem(it, hostname, names, problems) for it in failed]
+    peers = tuple(node for it in candidates if it.kind in LINK_CHECKS for node in it.origins)
+    for problem in problems:
+        node = names.get(problem.node, hostname) if problem.subject.startswith("node ") else ""
+        findings.append(
+            Finding(node, problem.kind, problem.severity, f"{problem.text}. {problem.remedy}")
+        )
+        breaks_all_links = node == hostname and problem.kind in BREAKS_LINKS
+        origins = problem.origins + peers if breaks_all_links else problem.origins
+        candidates.append(replace(problem, origins=origins, caused_by=None))
 
-    def is_symptom(it: Finding) -> bool:
-        is_link = it.check in _LINK_CHECKS and it.node != hostname
-        return is_link and not explained.isdisjoint((it.node, hostname))
+    linked = with_causes(candidates)
+    below: dict[int, list[Finding]] = {}
+    for index, problem in enumerate(linked):
+        if problem.caused_by is None:
+            continue
+        is_redundant = index < len(failed) and linked[problem.caused_by].severity is Severity.ERROR
+        if not is_redundant:
+            consequence = replace(findings[index], text=problem.text)
+            below.setdefault(problem.caused_by, []).append(consequence)
+    for index, finding in enumerate(findings):
+        if linked[index].caused_by is None:
+            yield _finding_view(finding)
+            yield from (_finding_view(it, finding.check) for it in below.get(index, ()))
 
-    return [*(it for it in checked if not is_symptom(it)), *found]
+
+def _as_problem(
+    failed: Finding, hostname: str, names: Mapping[str, str], problems: Sequence[Problem]
+) -> Problem:
+    """Return a failed check in the form in which it can be a cause or a consequence."""
+    kind = failed.check
+    nodes = [key for key, name in names.items() if name == failed.node] or [failed.node]
+    if (failed.check, failed.node) == ("managers", hostname):
+        kind = SESSION_CHECK
+        # A session also depends on the managers that do not respond.
+        nodes += (node for it in problems if it.kind == "no-manager" for node in it.origins)
+    subject = f"node {failed.node}"
+    return Problem(kind, failed.severity, subject, "fails this check", "", origins=tuple(nodes))
+
+
+def _finding_view(finding: Finding, cause: str = "") -> Json:
+    return {
+        "Node": finding.node,
+        "Check": finding.check,
+        "Severity": finding.severity,
+        "Text": finding.text,
+        "CausedBy": cause,
+    }
 
 
 @routes.get(f"{GOSSIP_PATH}/members")

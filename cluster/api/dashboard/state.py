@@ -1,7 +1,8 @@
 """Converts the cluster state to dashboard rows (pure).
 
 The `level` and `problem` of a node or service show its worst problem (`cluster.control.problems`).
-Those of a task describe its state, in which `warning` also means that it is starting.
+The level is `critical` only if it does not serve. Those of a task describe its state, in which
+`warning` also means that it is starting.
 
 Invariant: the cache in `ServiceRows` does not affect results. A new instance would produce the same
 rows.
@@ -10,7 +11,7 @@ rows.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -42,7 +43,7 @@ from cluster.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.network import Network
 from cluster.model.node import Node, NodeState, Severity, node_name
-from cluster.model.problems import Problem
+from cluster.model.problems import FAILS_REQUESTS, STOPS_NODE, Problem
 from cluster.model.service import (
     Endpoint,
     PortSpec,
@@ -80,12 +81,18 @@ class _TaskStatus(NamedTuple):
     problem: str
 
 
-def status_of(problems: Sequence[Problem], subject: str) -> tuple[Level, str]:
-    """Return the level and the text of the first problem, for the row of `subject`."""
+def status_of(
+    problems: Sequence[Problem], subject: str, is_outage: Callable[[Problem], bool] = bool
+) -> tuple[Level, str]:
+    """Return the level of the row of `subject`, and the text of its first problem.
+
+    `is_outage` tells whether an error means that the subject does not serve. By default, all do.
+    """
     if not problems:
         return "ok", ""
+    errors = (it for it in problems if it.severity is Severity.ERROR)
+    level: Level = "critical" if any(map(is_outage, errors)) else "warning"
     worst = problems[0]
-    level: Level = "critical" if worst.severity is Severity.ERROR else "warning"
     # A service's row also shows problems of its nodes, and must then name the node.
     is_own = worst.subject.startswith(subject)
     return level, worst.cause if is_own else worst.text
@@ -102,7 +109,7 @@ def node_row(
     # Gossip notices a failure before the managers mark the node DOWN.
     is_only_silent = is_unreachable and node.state is not NodeState.DOWN
     state = "unreachable" if is_only_silent else node.state.value
-    level, problem = status_of(problems, "node")
+    level, problem = status_of(problems, "node", lambda it: is_unreachable or it.kind in STOPS_NODE)
     return NodeRow(
         name=node_name(node),
         role="leader" if node.id == leader else node.spec.role.value,
@@ -328,7 +335,7 @@ class ServiceRows:
             group = snapshot.tasks.by_service.get(key, NO_TASKS)
             # Only the desired count of a global service depends on the nodes.
             nodes = snapshot.nodes if service and service.spec.mode.is_global else None
-            health = status_of(problems.get(key, ()), "service")
+            own = problems.get(key, ())
             inputs = (
                 service,
                 group,
@@ -337,12 +344,12 @@ class ServiceRows:
                 snapshot.networks,
                 nodes,
                 away,
-                health,
+                own,
             )
             entry = self._entries.get(key)
             if entry is None or entry.inputs != inputs or now >= entry.valid_until:
                 tasks = task_rows(group.values(), snapshot.networks, unreachable, now)
-                row = _service_row(service, snapshot, tasks, now, health) if service else None
+                row = _service_row(service, snapshot, tasks, now, own) if service else None
                 if service and row and service.spec.settings.ready_command:
                     tasks = _with_readiness(tasks, group, away)
                     has_backend = any(it.is_serving for it in tasks.values())
@@ -371,16 +378,24 @@ def _service_row(
     snapshot: Snapshot,
     tasks: Mapping[str, TaskRow],
     now: float,
-    health: tuple[Level, str],
+    problems: Sequence[Problem],
 ) -> ServiceRow:
-    """Return a service's row, given the rows of its tasks and the result of `status_of`."""
+    """Return a service's row, given the rows of its tasks and its problems."""
     spec = service.spec
     endpoint = service.endpoint or Endpoint()
     group = snapshot.tasks.by_service.get(service.id, NO_TASKS)
     up_to_date = [tasks[it.id] for it in group.values() if it.spec_version == service.spec_version]
     live = [row for row in tasks.values() if row.level != "ended"]
     ready, desired = _replica_counts(service, snapshot, tasks, up_to_date)
-    level, problem = health
+    is_serving = any(row.is_serving and row.level != "critical" for row in tasks.values())
+    is_idle = spec.is_scheduled or (not live and ready >= desired)
+
+    def is_outage(error: Problem) -> bool:
+        # A node's problem cannot take down a service that has nothing to run.
+        is_down = not is_serving and not (is_idle and error.node)
+        return is_down or error.kind in FAILS_REQUESTS
+
+    level, problem = status_of(problems, "service", is_outage)
     vips: dict[str, str] = {vip.network: vip.address for vip in endpoint.virtual_addresses}
     update = None
     if status := service.update_status:

@@ -174,7 +174,9 @@ DASHBOARD = _tree(
         "addresses addresses6",
         problem=ERROR,
     )),
-    problems=MapOf(_tree("kind severity subject remedy node services reason", cause=HEADLINE)),
+    problems=MapOf(_tree(
+        "kind severity subject remedy node services reason origins caused_by", cause=HEADLINE
+    )),
     volumes=MapOf(_tree("name node service state")),
     events=MapOf(_tree("at lane subject", text=HEADLINE)),
     replicas=MapOf(_tree("health last_line", "usage")),
@@ -216,7 +218,7 @@ _ROUTES = {
     ),
     "/hivewire/stacks/{name}/releases":
         _tree("Number CreatedAt User Commit Result RolledBack Current Images"),
-    "/hivewire/doctor": _tree("Node Check Severity Text"),
+    "/hivewire/doctor": _tree("Node Check Severity Text CausedBy"),
     "/services/{id}/logs /tasks/{id}/logs /containers/{id}/logs /hivewire/services/{id}/access-log "
     "/hivewire/stacks/{name}/logs "
     "/containers/{id}/stats /metrics /_ping /version /plugins /plugins/{id:.+}/json /hivewire/ui/ "

@@ -220,6 +220,7 @@ def add(
             if name := context_name():
                 contexts.remember(name, contexts.Manager(node, url_of(destination), arguments))
         members.summarize(remote, members.inspect(daemon, node))
+        members.warn_of_two_managers(daemon, remote)
 
 
 @machine.command()

@@ -14,6 +14,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
 from cluster.model.labels import UNCHECKED_LABEL
+from cluster.model.problems import FRAGILE_MANAGER_COUNT, problem
 
 WAIT_S, POLL_S = 60.0, 0.2
 REPORT_INTERVAL_S = 5.0
@@ -188,6 +189,14 @@ def summarize(remote: RemoteShell, node: JsonObject) -> None:
             f"run `hivewire node update --availability active {node.text('ID')}` to let it "
             "accept tasks",
         )
+
+
+def warn_of_two_managers(daemon: Client, remote: RemoteShell) -> None:
+    """Print the warning of `hivewire doctor` if the cluster has exactly two managers."""
+    roles = [node.text("Spec.Role") for node in daemon.get("/nodes").items()]
+    if roles.count("manager") == FRAGILE_MANAGER_COUNT:
+        found = problem("two-managers", "the cluster")
+        print_step(remote, f"warning: {found.text}. {found.remedy}")
 
 
 def add_labels(daemon: Client, node: str, labels: Mapping[str, str]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import IPv4Network
 
 from cluster.consensus.members import is_majority
@@ -24,6 +24,7 @@ from cluster.model.https.settings import PORT
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.nat import may_nat_separate
 from cluster.model.node import (
+    Condition,
     Feature,
     Node,
     NodeDescription,
@@ -32,9 +33,9 @@ from cluster.model.node import (
     describe_conditions,
     node_name,
 )
-from cluster.model.problems import Problem, problem
+from cluster.model.problems import FRAGILE_MANAGER_COUNT, Problem, problem
 from cluster.model.service import Service
-from cluster.model.task import TaskState, is_standalone, replica_name
+from cluster.model.task import Reason, TaskState, is_standalone, replica_name
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
@@ -82,12 +83,41 @@ def local_problems(
     is_long_disconnected = (
         seen.disconnected_at is not None and elapsed_s(seen.disconnected_at, seen.now) > RECONNECT_S
     )
+    others = [node for node in _managers(snapshot) if node.id != seen.node]
+    missing = [node for node in others if node.id in seen.silent | seen.long_absent]
     # No service may look healthy on the basis of an outdated state. A manager's state does not
     # depend on its session, but a worker's does.
     if seen.lacks_leader:
-        yield local.problem("no-leader", snapshot.services)
+        yield _naming(local.problem("no-leader", snapshot.services), missing)
     elif is_long_disconnected:
-        yield local.problem("no-manager", snapshot.services if seen.is_partial else ())
+        found = local.problem("no-manager", snapshot.services if seen.is_partial else ())
+        # While one manager responds, the absence of the others does not explain it.
+        yield _naming(found, missing if missing == others else [])
+
+
+def _naming(found: Problem, missing: list[Node]) -> Problem:
+    """Make a problem of the local node the one report of the managers that do not respond."""
+    if not missing:
+        return found
+    names = ", ".join(sorted(safe_identifier(node_name(node)) for node in missing))
+    noun = "manager" if len(missing) == 1 else "managers"
+    return replace(
+        found,
+        cause=f"cannot reach {noun} {names} and {found.cause}",
+        origins=(*found.origins, *(node.id for node in missing)),
+    )
+
+
+def quorum_problems(snapshot: Snapshot, seen: Observations) -> Iterator[Problem]:
+    """Yield a problem if the cluster has two managers."""
+    # The voters follow a promotion or demotion with a delay.
+    has_two = seen.voter_count == len(_managers(snapshot)) == FRAGILE_MANAGER_COUNT
+    if has_two and not seen.lacks_leader:
+        yield problem("two-managers", "the cluster")
+
+
+def _managers(snapshot: Snapshot) -> list[Node]:
+    return [node for node in snapshot.nodes.values() if node.spec.role is Role.MANAGER]
 
 
 def _reported_problems(
@@ -99,7 +129,9 @@ def _reported_problems(
 ) -> Iterator[Problem]:
     """Yield the conditions and faults that a node reports about itself."""
     if report.conditions:
-        yield reporter.problem("low-resources", shortages=describe_conditions(report.conditions))
+        low = reporter.problem("low-resources", shortages=describe_conditions(report.conditions))
+        lacks_space = Condition.DISK_PRESSURE in report.conditions
+        yield replace(low, reason=Reason.DISK_FULL) if lacks_space else low
     yield from _storage_problems(reporter, report.faults, snapshot)
     for fault in report.faults:
         if fault.kind in STORAGE_FAULTS:
@@ -301,7 +333,8 @@ def _address_problems(
     # An unreachable holder cannot withdraw its report, although another node has taken over.
     reachable_holders = holders - unreachable
     if not holders and have_all_denied:
-        yield problem("address-without-holder", f"address {address}", address=address)
+        found = problem("address-without-holder", f"address {address}", address=address)
+        yield replace(found, origins=tuple(floating.candidates))
     elif len(reachable_holders) > 1:
         yield problem("address-held-twice", f"address {address}", address=address)
 

@@ -95,7 +95,7 @@ def service_problems(
         if first.reason is Reason.UNHEALTHY and is_unhealthy(first.task.status):
             # A longer start period would replace the task, and so interrupt its recovery.
             of_kind = replace(of_kind, remedy=UNHEALTHY_REMEDY.format(service=spec.name))
-        yield of_kind
+        yield replace(of_kind, origins=tuple(_origin(it.task) for it in (first, *others)))
     if seen.is_partial:
         return
     yield from _setting_problems(service, snapshot, seen.now)
@@ -106,6 +106,11 @@ def service_problems(
     missing = spec.replicas - filled_count(spec, replicas)
     if spec.mode is ServiceMode.REPLICATED and missing > 0 and is_settled and not by_kind:
         yield _of_service("replicas-missing", service, count=missing)
+
+
+def _origin(task: Task) -> str:
+    """Return the ID of a task's node, or else of the node that last ran its replica, or ""."""
+    return task.node or (task.history and task.history.last_good_node) or ""
 
 
 def _located(task: Task, snapshot: Snapshot) -> str:
@@ -223,9 +228,11 @@ def _run_problems(
     is_waiting = task.status.state < TaskState.RUNNING
     timeout_s = CHANGE_TIMEOUT_S if task.status.error else SLOW_START_S
     if task.node in unreachable:
-        yield _of_service("job-stuck", job, error="its node is not responding")
+        lost = _of_service("job-stuck", job, error="its node is not responding")
+        yield replace(lost, origins=(_origin(task),))
     elif is_waiting and elapsed_s(creation_time(task), now) > timeout_s:
-        yield _of_service("job-stuck", job, task.status.reason, error=task.status.error)
+        waiting = _of_service("job-stuck", job, task.status.reason, error=task.status.error)
+        yield replace(waiting, origins=(_origin(task),))
     elif runs.has_overrun:
         yield _of_service("job-overdue", job)
 

@@ -132,8 +132,9 @@ def diagnose_session(session: ClientStats) -> CheckResult:
     if not session.last_error:
         return "managers", Severity.OK, "connecting to a manager"
     text = (
-        f"not connected to any manager; existing tasks keep running: {session.last_error}. If the "
-        "managers' addresses have changed, run `hivewire swarm join ADDRESS` with a new one"
+        f"not connected to any manager; existing tasks keep running: {session.last_error}. Start "
+        "or reconnect the managers. If their addresses have changed, run `hivewire swarm join "
+        "ADDRESS` with a new one"
     )
     return "managers", Severity.ERROR, text
 

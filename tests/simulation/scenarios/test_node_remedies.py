@@ -39,7 +39,7 @@ def test_stopped_worker_is_started_or_removed(world: World) -> None:
 
     firewall = ExitStack()
     firewall.enter_context(cluster.broken_link("m1", "w1", port=7946))
-    with remedied(m1, "node-unreachable", "allow its gossip port (7946/tcp and 7946/udp"):
+    with remedied(m1, "node-unreachable", "allow 7946/udp"):
         firewall.close()
 
     w1.power_off()
@@ -60,7 +60,7 @@ def test_lost_manager_is_started_and_unlocked_or_removed(world: World) -> None:
     m1.hivewire("swarm update --autolock")
     wait_until("the keys are encrypted", lambda: has_encrypted_keys(m3))
     m3.kill_daemon()
-    with remedied(m1, "manager-unreachable", "Start or unlock its daemon"):
+    with remedied(m1, "manager-unreachable", "Start the host and its daemon"):
         m3.start_daemon()
         remedy = wait_for_remedy(m3, "manager-locked")
         (key,) = KEY.findall(remedy.run(m1, "swarm unlock-key"))
@@ -82,7 +82,6 @@ def test_former_identity_is_removed_although_the_new_one_has_its_hostname(world:
     with remedied(m3, "identity-damaged", "join again") as remedy:
         remedy.run(m3, "swarm leave")
         join(m3, m1, "manager")
-        wait_for_remedy(m1, "manager-unreachable").run(m1, "node demote")
         wait_for_remedy(m1, "node-down").run(m1, "node rm")
     assert managers(m1.api) == {"m1", "m2", "m3"}
     assert_recovered(cluster)
@@ -103,7 +102,6 @@ def test_quorum_is_restored(world: World) -> None:
     m2.power_off()
     with remedied(m1, "no-leader") as remedy:
         remedy.run(m1, "swarm init")
-        wait_for_remedy(m1, "manager-unreachable").run(m1, "node demote")
         wait_for_remedy(m1, "node-down").run(m1, "node rm")
     assert_recovered(cluster, without={"m2"})
 
@@ -115,8 +113,8 @@ def test_control_port_is_opened(world: World) -> None:
     m1, w1 = cluster.nodes
     firewall = ExitStack()
     firewall.enter_context(cluster.broken_link("w1", "m1", port=2377))
-    with remedied(m1, "no-report", "2377/tcp"), remedied(w1, "no-manager") as remedy:
-        assert "2377/tcp" in remedy.run(w1, "doctor", status=1)
+    with remedied(m1, "no-report", "2377/tcp"), remedied(w1, "no-manager", "reconnect"):
+        assert "2377/tcp" in w1.hivewire("doctor", status=1)
         firewall.close()
     assert_recovered(cluster)
 
@@ -242,13 +240,13 @@ def test_guest_of_a_lost_node_is_attached_elsewhere(world: World) -> None:
     m1.hivewire("network create --attachable shop")
     w1.hivewire(attach)
     w1.disconnect()
-    with remedied(m1, "guest-lost", "Restore the node"):
+    with remedied(m1, "guest-lost", "Start"):
         w1.reconnect()
 
     w1.power_off()
-    wait_for_remedy(m1, "guest-lost", "attach it to another").run(m1, "network detach")
-    m1.hivewire(attach)
+    wait_for_remedy(m1, "guest-lost", "node w1 is down").run(m1, "node rm")
     wait_until_ended(m1, "guest-lost")
+    m1.hivewire(attach)
 
 
 @pytest.mark.remedy("needs-encryption", "no-encryption")

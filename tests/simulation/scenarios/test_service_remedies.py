@@ -125,7 +125,7 @@ def test_lost_replica_returns_with_its_node(world: World) -> None:
     with cluster.scheduling_only_on("w1"):
         m1.hivewire("service create --name app --mount src=data,dst=/data nginx")
     w1.power_off()
-    with remedied(m1, "replica-lost", "Restore the node"):
+    with remedied(m1, "replica-lost", "Start"):
         w1.power_on()
     assert [task.node for task in m1.wait_running("app", 1)] == ["w1"]
 
@@ -202,9 +202,8 @@ def test_node_of_a_stuck_job_is_activated_or_removed(world: World) -> None:
     wait_until("the job runs", w1.has_task_processes)
     w1.power_off()
     m1.hivewire("node update --availability active m1")
-    with remedied(m1, "job-stuck", "remove that node") as remedy:
-        assert "w1" in remedy.run(m1, "service ps")
-        m1.hivewire("node rm --force w1")
+    with remedied(m1, "job-stuck", "node w1 is down") as remedy:
+        remedy.run(m1, "node rm")
         wait_for_remedy(m1, "job-failed").run(m1, "job run")
 
 
@@ -246,7 +245,7 @@ def test_node_of_a_volume_is_made_suitable_or_given_up(world: World) -> None:
     with cluster.scheduling_only_on("w1"):
         m1.hivewire("service create --name app --mount src=data,dst=/data nginx")
     w1.shut_down()
-    with remedied(m1, "volume-unavailable", "Bring back"):
+    with remedied(m1, "volume-unavailable", "Start the host"):
         w1.power_on()
 
     m1.docker("service update --detach --constraint-add node.hostname!=w1 app")
@@ -254,7 +253,7 @@ def test_node_of_a_volume_is_made_suitable_or_given_up(world: World) -> None:
         m1.hivewire("service update --constraint-rm node.hostname!=w1 app")
 
     w1.shut_down()
-    with remedied(m1, "volume-unavailable") as remedy:
-        remedy.run(m1, "node rm", NODE="w1")
-        remedy.run(m1, "volume release", VOLUME="data", stdin="y\n")
+    wait_for_remedy(m1, "volume-unavailable", "node w1 is down").run(m1, "node rm")
+    with remedied(m1, "volume-unavailable", "volume release") as remedy:
+        remedy.run(m1, "volume release", stdin="y\n")
     assert [task.node for task in m1.wait_running("app", 1)] == ["m1"]

@@ -141,9 +141,12 @@ class Machine:
         )
 
     def problems(self) -> list[Problem]:
-        """Return the problems that `hivewire doctor` would list here, without its probes."""
+        """Return the problems that `hivewire doctor` would list here, without its probes.
+
+        The warning about two managers is left out, because a scenario chooses their number.
+        """
         assert self.node is not None
-        return ClusterView(self.node).problems()
+        return [it for it in ClusterView(self.node).problems() if it.kind != "two-managers"]
 
     def now(self) -> float:
         return EPOCH + self.world.loop.now + self.clock_offset_s

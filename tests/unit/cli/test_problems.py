@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-import pytest
+import socket
+from pathlib import Path
 
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli.commands.monitoring import doctor
+from cluster.cli.main import main
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.node import Finding, Severity
 from tests.unit.cli.conftest import Shell
+from tests.unit.free_port import free_port
 
 
 async def test_all_views_show_the_same_problem(shell: Shell) -> None:
@@ -42,3 +49,18 @@ async def test_doctor_lists_faults_outside_a_cluster(outside: Shell) -> None:
     outside.backend.board.set("test", [Fault(FaultKind.SIDECAR_FAILED, "DNS")])
     assert "its DNS sidecar" in await outside.run("doctor", code=1)
     assert "its DNS sidecar" in await outside.run("top")
+
+
+def test_doctor_fails_if_the_daemon_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "TIMEOUT_S", 0.01)
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(f"{tmp_path}/s")
+        listener.listen()
+        result = CliRunner().invoke(main, ["-H", f"unix://{tmp_path}/s", "doctor"])
+    assert (result.exit_code, "timed out" in result.output) == (125, True)
+
+
+def test_doctor_does_not_check_this_host_instead_of_a_remote_one() -> None:
+    result = CliRunner().invoke(main, ["-H", f"tcp://127.0.0.1:{free_port()}", "doctor"])
+    assert result.exit_code != 0
+    assert "SEVERITY" not in result.output

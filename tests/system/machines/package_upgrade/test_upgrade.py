@@ -201,6 +201,8 @@ def check_doctor(world: World) -> None:
         for server in world.servers.values():
             for line in server.run("hivewire doctor --format json 2>/dev/null || :").split("\n"):
                 finding = json.loads(line)
+                if finding["Check"] == "two-managers":  # as this cluster has
+                    continue
                 if finding["Severity"] != "ok" and not finding["Text"].startswith(HOST_WARNINGS):
                     raise OSError(f"{server.name} reports {finding}")
         return True

@@ -129,6 +129,22 @@ def test_service_problem_reflects_slot_history(history: list[TaskStatus], expect
     assert f"{row.level}: {row.problem}" == expected
 
 
+def test_only_a_service_that_does_not_serve_is_critical() -> None:
+    two = replace(SERVICE, spec=replace(SERVICE.spec, replicas=2))
+    assert row_of(cluster(task(1), task(2, FAILED, slot=2), service=two)).level == "warning"
+
+    job = replace(SERVICE, spec=replace(SERVICE.spec, mode=ServiceMode.REPLICATED_JOB))
+    seen = Observations(30, node=NODE, lacks_leader=True)
+    for snapshot, level in (
+        (cluster(task(1)), "warning"),
+        (cluster(task(1, TaskStatus(TaskState.COMPLETE)), service=job), "warning"),
+        (cluster(), "critical"),
+    ):
+        rows = ServiceRows()
+        rows.update(snapshot, frozenset(), 30, by_object(find_problems(snapshot, seen)))
+        assert rows.services[WEB].level == level
+
+
 def test_tasks_of_a_lost_node_are_not_ready() -> None:
     row = row_of(cluster(task(1)), NODE)
     assert (row.level, row.ready) == ("critical", 0)
