@@ -3,7 +3,8 @@
 All unfinished tasks are kept. So is the newest task of each replica, because its state determines
 whether the replica is restarted. Older tasks are kept up to the cluster's task history limit, or
 longer if they are needed to count restart attempts. As in Docker Swarm, a negative limit keeps all
-tasks. The first failure of a crash loop is kept in addition, because its log often shows the cause.
+tasks. A replica's last failure is kept in addition, for `FAILURE_KEPT_S`. So is the first failure
+of its crash loop, because that log often shows the cause.
 
 A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
 exception is a task that must never run twice at once, such as a database with a local volume. It
@@ -20,7 +21,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from cluster.control.restart import history_needed
-from cluster.control.slots import Slot, all_services, should_run, slots_of, stop
+from cluster.control.slots import Slot, all_services, creation_time, should_run, slots_of, stop
 from cluster.model.cluster import TASK_HISTORY_LIMIT
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Node, NodeState
@@ -36,6 +37,8 @@ from cluster.state.volumes import may_be_running, needs_confirmed_stop
 
 ORPHANED_AFTER_S = 24 * 3600.0
 """How long a node must be down before its tasks are orphaned, as in SwarmKit."""
+FAILURE_KEPT_S = 7 * 86400.0
+"""How long newer tasks do not displace a replica's last failure. The next new task then does."""
 
 
 def decide(snapshot: Snapshot, now: float) -> list[Change]:
@@ -162,7 +165,7 @@ def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
             found[task.id] = task
     service = snapshot.services.get(service_id)
     if service is not None:
-        limit = snapshot.cluster.spec.task_history_limit if snapshot.cluster else TASK_HISTORY_LIMIT
+        limit = history_limit(snapshot)
         for slot in slots_of(tasks).values():
             found |= {task.id: task for task in _surplus_history(snapshot, slot, service, limit)}
     return found.values()
@@ -186,22 +189,38 @@ def _surplus_history(
         for task in history
         if task.status.state is TaskState.ORPHANED and task.node not in snapshot.nodes
     ]
-    if limit < 0:
-        return of_deleted_nodes
+    recent = recent_tasks(slot, service, limit)
+    kept = {task.id for task in recent}
+    if limit > 0:  # a limit of 0 asks for no history
+        kept |= _kept_failures(slot, recent)
+    return of_deleted_nodes + [task for task in history if task.id not in kept]
 
+
+def history_limit(snapshot: Snapshot) -> int:
+    """Return how many ended tasks each replica keeps. A negative number keeps all."""
+    return snapshot.cluster.spec.task_history_limit if snapshot.cluster else TASK_HISTORY_LIMIT
+
+
+def recent_tasks(slot: Slot, service: Service, limit: int) -> Sequence[Task]:
+    """Return the tasks of a slot that are unfinished or within the history limit, oldest first."""
+    if limit < 0:
+        return slot.tasks
     # Deleting the tasks from which restart attempts are counted would allow further attempts.
     kept_count = max(limit, history_needed(service.spec.task.restart))
-    if is_ended(slot.newest.status.state):
-        kept_count = max(0, kept_count - 1)  # it is a part of the history too
-    surplus_count = max(0, len(history) - kept_count)
-    surplus = history[:surplus_count]
-    kept = (*history[surplus_count:], slot.newest)
+    ended = [task.id for task in slot.tasks if is_ended(task.status.state)]
+    surplus = set(ended[: max(0, len(ended) - kept_count)]) - {slot.newest.id}
+    return [task for task in slot.tasks if task.id not in surplus]
 
-    # While a crash loop is visible, keep its first failure. A limit of 0 asks for no history.
-    if limit > 0 and surplus and any(map(_has_crashed, kept)):
-        first = _first_crash(slot)
-        surplus = [task for task in surplus if task is not first]
-    return of_deleted_nodes + surplus
+
+def _kept_failures(slot: Slot, recent: Sequence[Task]) -> set[TaskId]:
+    """Return the first and the last failure of a slot's latest crash loop, unless that is old."""
+    last = next(filter(_has_crashed, reversed(slot.tasks)), None)
+    if last is None:
+        return set()
+    is_old = creation_time(slot.newest) - last.status.timestamp > FAILURE_KEPT_S
+    if is_old and not any(map(_has_crashed, recent)):
+        return set()
+    return {_first_crash(slot).id, last.id}
 
 
 def _first_crash(slot: Slot) -> Task:

@@ -30,6 +30,8 @@ from cluster.runtime.shim.log_format import (
 
 POLL_AFTER_S = 0.1
 """Polling interval when following a log."""
+EARLIER_GAP = b"hivewire: earlier lines were lost to log rotation or a full disk\n"
+"""The note for lines that were gone before a request. Unlike a `gap_notice`, it is no error."""
 _READ_BYTES_MAX = 256 * 1024
 _STREAMS = {STDOUT: LogStream.STDOUT, STDERR: LogStream.STDERR}
 
@@ -53,7 +55,7 @@ async def read_logs(
         since_ns: Unix time in nanoseconds. Earlier lines are skipped.
         is_strict: See `Runtime.logs`.
     """
-    reader = LogReader(directory)
+    reader = LogReader(directory, notes_gaps=True)
     reader.reports_gaps = is_strict
     try:
         kept: deque[LogLine] = deque(maxlen=tail)
@@ -87,7 +89,9 @@ async def _read_available(reader: LogReader, since_ns: int) -> AsyncGenerator[Lo
 class LogReader:
     """Reads the log files of a task in order, across rotations."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, notes_gaps: bool = False) -> None:
+        """With `notes_gaps`, missed lines get `EARLIER_GAP` until `reports_gaps` is set."""
+        self._notes_gaps = notes_gaps
         self.reports_gaps = False
         """Whether missed lines get a notice. It is set when the writer overtakes this reader."""
         self._last_ns: int | None = None
@@ -115,10 +119,13 @@ class LogReader:
 
     def _without_marks(self, records: list[LogLine]) -> Iterator[LogLine]:
         for record in records:
+            follows_gap = record.written_at_ns != self._last_ns
             if record.data:
                 yield record
-            elif self.reports_gaps and record.written_at_ns != self._last_ns:
+            elif follows_gap and self.reports_gaps:
                 yield gap_notice(record.written_at_ns)
+            elif follows_gap and self._notes_gaps:
+                yield LogLine(LogStream.STDERR, record.written_at_ns, EARLIER_GAP)
             self._last_ns = record.written_at_ns
 
     def _advance(self) -> bool:

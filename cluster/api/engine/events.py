@@ -24,7 +24,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.node_context import LocalState, NodeContext
-from cluster.api.docker_json.formats import read_time_ns_untrusted
+from cluster.api.docker_json.formats import read_time_ns_untrusted, timestamp
 from cluster.api.engine.event_diff import (
     FILTERS,
     Event,
@@ -45,6 +45,8 @@ logger = logging.getLogger(__name__)
 
 EVENTS_KEPT_MAX = 256
 """The size of the event history, which is the same as in Docker."""
+SINCE_HEADER = "Hivewire-Events-Since"
+"""Response header with the time from which the events are complete, if older ones are requested."""
 WATCH_PERIOD_S = 1.0
 """The longest wait for a change of the cluster state before subscribing to changes again.
 
@@ -71,6 +73,8 @@ class EventHistory:
         self._barrier = FaultBarrier("events")
         self._history: deque[tuple[int, Event]] = deque(maxlen=EVENTS_KEPT_MAX)
         self._count = 0
+        self.complete_since = backend.now()
+        """The Unix time before which events are missing: the daemon's start, or the last drop."""
         self._added = asyncio.Event()
         """Set and replaced whenever events are added."""
         self._listeners = 0
@@ -149,6 +153,9 @@ class EventHistory:
     def _add(self, events: list[Event]) -> None:
         for event in events:
             self._count += 1
+            if len(self._history) == EVENTS_KEPT_MAX:
+                _, dropped = self._history[0]
+                self.complete_since = max(self.complete_since, dropped.time_ns / 1e9)
             self._history.append((self._count, event))
         if events:
             self._added.set()
@@ -163,8 +170,15 @@ class EventHistory:
             raise InvalidArgumentError("`since` time cannot be after `until` time")
         matching = self._events(filters, since_ns, until_ns, is_redacted=is_read_only(request))
         views = (msgspec.json.encode(event_view(event)) + b"\n" async for event in matching)
-        with self._listening() if selects_cluster_events(filters) else contextlib.nullcontext():
-            return await stream(request, "application/json", views)
+        has_cluster_events = selects_cluster_events(filters)
+        start = self.complete_since
+        if has_cluster_events and is_worker(self._backend.membership()):
+            start = self._backend.now()  # it has received them only while a client was listening
+        is_past_requested = since_ns is not None or until_ns is not None
+        has_gap = is_past_requested and (since_ns or 0) / 1e9 < start
+        headers = {SINCE_HEADER: timestamp(start)} if has_gap else {}
+        with self._listening() if has_cluster_events else contextlib.nullcontext():
+            return await stream(request, "application/json", views, headers=headers)
 
     async def stream_to_worker(self, request: web.Request) -> web.StreamResponse:
         """Stream all cluster events from the time `since` to a worker, as encoded `Event` lines."""

@@ -29,11 +29,13 @@ from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.backend.remote_nodes import TaskLogLine
 from cluster.api.backend.starting import wait_while_starting
+from cluster.api.docker_json.formats import timestamp
 from cluster.api.swarm.node_logs import (
     LogEvent,
     NodeLogQuery,
     read_node_logs,
 )
+from cluster.control.history_gaps import complete_since
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import NodeState, node_name
@@ -395,23 +397,31 @@ def readable_tasks(snapshot: Snapshot, services: set[ServiceId]) -> list[Task]:
     return [task for task in tasks if has_output(task) and task.node in snapshot.nodes]
 
 
-def removal_notices(
+def gap_notices(
     snapshot: Snapshot, services: set[ServiceId], options: LogOptions, now: float
 ) -> list[TaskLogLine]:
-    """Return a line for each service and recently removed node that had some of its logs.
+    """Return a line for each service whose requested logs went with a task or a removed node.
 
     The Docker CLI looks up the task of every line, so a notice names one that still exists. `now`
     is the Unix time in seconds.
     """
-    since = max(options.since_ns / 1e9, now - REMOVAL_NOTICE_S)
+    if not options.stderr or options.tail == 0:
+        return []
+    since = options.since_ns / 1e9
     newest = {task.service: task for task in snapshot.tasks.values()}
-    return [
-        _notice(newest[service], f"logs are missing from the removed node {node.name}", now)
-        for node in snapshot.removed.values()
-        if node.removed_at >= since and options.stderr and options.tail != 0
-        for service in node.services
-        if service in services and service in newest
-    ]
+    notices: list[TaskLogLine] = []
+    for service in sorted(services & newest.keys()):
+        texts = [
+            f"logs are missing from the removed node {node.name}"
+            for node in snapshot.removed.values()
+            if node.removed_at >= max(since, now - REMOVAL_NOTICE_S) and service in node.services
+        ]
+        start = complete_since(snapshot, snapshot.services[service])
+        if start is not None and since < start:
+            moment = timestamp(start)[:19]
+            texts.append(f"logs from before {moment}Z may have been deleted with their tasks")
+        notices += (_notice(newest[service], text, now) for text in texts)
+    return notices
 
 
 def _notice(task: Task, text: str, now: float) -> TaskLogLine:

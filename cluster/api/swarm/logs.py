@@ -31,9 +31,9 @@ from cluster.api.swarm.log_collector import (
     LogFollower,
     LogSlots,
     ServiceSelector,
+    gap_notices,
     has_output,
     readable_tasks,
-    removal_notices,
     unavailable_nodes,
 )
 from cluster.model import confirmed_stream
@@ -104,7 +104,7 @@ async def _of_services(
     options = read_options_untrusted(request.query)
     snapshot = backend.snapshot()
     services = select(snapshot)
-    notices = removal_notices(snapshot, services, options, backend.now())
+    notices = gap_notices(snapshot, services, options, backend.now())
     if not options.follow:
         tasks = readable_tasks(snapshot, services)
         return await _read(backend, request, tasks, options, notices, has_tty=has_tty)

@@ -35,6 +35,7 @@ from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.backend.problems import observe
 from cluster.api.docker_json.fields import Json
+from cluster.api.docker_json.formats import timestamp
 from cluster.api.docker_json.request_keys import SERVICE_SPEC, unknown_key_warnings
 from cluster.api.docker_json.service_view import (
     problems_view,
@@ -60,6 +61,7 @@ from cluster.api.local_images.tags import read_local_names
 from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
 from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
 from cluster.api.swarm.registries import registry_auth
+from cluster.control.history_gaps import complete_since
 from cluster.control.problems import find_problems
 from cluster.images.peers.holdings import complete_images
 from cluster.images.spares import SpareStore
@@ -169,6 +171,8 @@ async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Res
 
     def describe(service: Service) -> Json:
         view = service_view(service, snapshot, now, status=statuses.get(service.id))
+        if statuses and (since := complete_since(snapshot, service)):
+            view["HistorySince"] = timestamp(since)
         return view | problems_view(problems.get(service.id, ()))
 
     matching = [it for _, it in sorted(snapshot.services.items()) if _matches(it, filters)]

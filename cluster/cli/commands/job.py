@@ -8,6 +8,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import SCHEDULE_LABEL
+from cluster.terminal.history_gap import note_deleted_tasks
 from cluster.terminal.logs import LogStyle, print_logs
 from cluster.terminal.options import client, list_options
 from cluster.terminal.output import Table, echo, short, show, time_fields, with_problems
@@ -140,6 +141,9 @@ def logs(*, name: str, last: bool, timestamps: bool) -> None:
     tasks = daemon.get("/tasks", {"filters": {"service": [job_id]}}).items()
     tasks.sort(key=lambda it: it.text("CreatedAt"))
     query = {"timestamps": "1"} if timestamps else {}
+    if not last:
+        selected = {"id": [job_id]}
+        note_deleted_tasks(daemon.get("/services", {"filters": selected, "status": "true"}).items())
     is_complete = True
     for task in tasks[-1:] if last else tasks:
         state = ": ".join(filter(None, (task.text("Status.State"), task.text("Status.Err"))))

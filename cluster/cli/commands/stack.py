@@ -182,10 +182,14 @@ def history(*, name: str, style: str) -> None:
     """List the last five releases of a stack."""
     from cluster.stack.releases.history import list_releases  # noqa: PLC0415
 
-    rows = [_release_row(it) for it in list_releases(client(), name)]
+    releases = list_releases(client(), name)
+    rows = [_release_row(it) for it in releases]
     if not rows:
         raise CliError(f"stack {name} has no releases: `hivewire stack deploy` records them")
     show(Table({column: column.upper() for column in _RELEASE_COLUMNS}, rows), style)
+    total = releases[-1].number("Number")
+    if len(releases) < total and not style:
+        echo(f"Note: only {len(releases)} of {total} releases are kept.", err=True)
 
 
 def _release_row(release: JsonObject) -> dict[str, str]:

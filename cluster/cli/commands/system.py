@@ -107,6 +107,8 @@ def events(since: str, until: str, filters: tuple[str, ...], style: str) -> None
     if filters:
         query["filters"] = parse_filters(filters)
     with client().stream("/events", query) as response:
+        if not style and (start := response.getheader("Hivewire-Events-Since")):
+            echo(f"Note: this node lacks events from before {start[:19]}Z.", err=True)
         while line := response.readline():
             if line.strip():
                 echo(_event(decode(line), style))

@@ -223,7 +223,8 @@ async def test_logs_are_prefixed_with_task_and_node(shell: Shell) -> None:
     text = await shell.run("service", "logs", "--raw", "-t", "-n", "1", "web")
     assert text == "2023-11-14T22:13:20.000000001Z oh\n"
     assert await shell.run("service", "logs", "--raw", "--since", "1000w", "web") == "hello\noh\n"
-    assert await shell.run("events", "--since", "1001w", "--until", "1000w") == ""
+    (note,) = (await shell.run("events", "--since", "1001w", "--until", "1000w")).splitlines()
+    assert note.startswith("Note: this node lacks events from before 2")
     assert "after" in await shell.run("events", "--since", "2m", "--until", "1000w", code=1)
     text = await shell.run("service", "logs", "nope", code=1)
     assert text == "no such task or service: nope\n"

@@ -1,7 +1,9 @@
-"""The task history keeps the first failure of a crash loop."""
+"""The task history keeps the ends of a crash loop, and knows where it has a gap."""
 
 from __future__ import annotations
 
+from cluster.control.history_gaps import complete_since
+from cluster.control.reaper import FAILURE_KEPT_S
 from cluster.model.task import STABLE_RUN_S
 from tests.unit.control.world import World
 
@@ -40,9 +42,31 @@ def test_failure_of_a_new_spec_begins_a_new_loop() -> None:
     assert crash(world, *range(11, 16)) == [11, 14, 15, 16]
 
 
-def test_first_failure_is_deleted_with_the_last_one() -> None:
+def test_failures_outlive_updates_for_a_week() -> None:
     world = looping()
-    world.handle("service web delay=0 image=fixed\nrun")
-    assert crash(world) == [1, 9, 10, 11]
-    world.handle("service web delay=0 image=next\nrun")
-    assert crash(world) == [10, 11, 12]
+    for number in range(5):
+        world.handle(f"service web delay=0 image=v{number}\nrun")
+    assert crash(world) == [1, 9, 13, 14, 15]
+    world.handle(f"at {FAILURE_KEPT_S - 1}\nservice web delay=0 image=a\nrun")
+    assert crash(world) == [1, 9, 14, 15, 16]
+    world.handle(f"at {FAILURE_KEPT_S + 60}\nservice web delay=0 image=b\nrun")
+    assert crash(world) == [15, 16, 17]
+
+
+def test_history_is_complete_from_the_oldest_task_of_an_unbroken_series() -> None:
+    world = World()
+    world.handle("cluster history=2\nnode a\nservice web replicas=2\nrun")
+    start = world.now
+
+    def since() -> float | None:
+        (web,) = world.snapshot.services.values()
+        at = complete_since(world.snapshot, web)
+        return at and at - start
+
+    for at, expected in ((100, None), (200, None), (300, 100), (400, 200)):
+        world.handle(f"at {at}\nservice web replicas=2 image=v{at}\nrun")
+        assert since() == expected
+    world.handle("cluster history=9")
+    assert since() == 200
+    world.handle("at 500\nservice web replicas=1 image=v400\nrun")
+    assert since() == 500

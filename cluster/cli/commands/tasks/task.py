@@ -8,6 +8,7 @@ import click
 
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
+from cluster.terminal.history_gap import note_deleted_tasks
 from cluster.terminal.options import client, format_option, list_options
 from cluster.terminal.output import Table, ago, image_name, short, show, show_objects
 from cluster.terminal.service_status import readiness_text, slot_of
@@ -54,7 +55,9 @@ def show_tasks(
         full: Do not truncate IDs, image references or errors.
     """
     tasks = daemon.get("/tasks", {"filters": query}).items()
-    services = {s.text("ID"): s for s in daemon.get("/services").items()}
+    shows_history = not (quiet or style or "desired-state" in query)
+    listed = daemon.get("/services", {"status": "true"} if shows_history else None).items()
+    services = {it.text("ID"): it for it in listed}
     nodes = {n.text("ID"): n.text("Description.Hostname") for n in daemon.get("/nodes").items()}
     tasks.sort(key=lambda t: t.text("CreatedAt"), reverse=True)
     named = sorted(((_name(it, services), it) for it in tasks), key=lambda it: it[0])
@@ -66,6 +69,8 @@ def show_tasks(
         previous = name
         rows.append(_row(item, f"\\_ {name}" if is_history else name, nodes, full=full))
     show(Table(_HEADERS, rows), style, quiet=quiet)
+    shown = {it.text("ServiceID") for it in tasks}
+    note_deleted_tasks(it for it in listed if it.text("ID") in shown)
 
 
 def _name(item: JsonObject, services: Mapping[str, JsonObject]) -> tuple[str, int, str]:

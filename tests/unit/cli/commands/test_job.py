@@ -85,7 +85,7 @@ async def test_run_prints_the_exact_output_or_fails(
         writer.write(STDOUT, line.encode(), time_ns)
     writer.close(4)
     assert "j succeeded, but the output" in await run(shell, "job run j", code=1)
-    await run(shell, "job logs --last j")  # shows what the log retains
+    assert "earlier lines were lost to log rotation" in await run(shell, "job logs --last j")
 
 
 async def test_run_without_a_suitable_node_is_canceled(

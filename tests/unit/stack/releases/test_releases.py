@@ -177,6 +177,7 @@ async def test_failed_deployments_do_not_displace_the_rollback_target(shop: Shop
     assert "no successful release 6" in await shop.run("stack rollback shop 6", 1)
     await shop.deploy(web=app(2))
     assert [line.split()[0] for line in await shop.history()] == ["1", "4", "5", "6", "7"]
+    assert "only 5 of 7 releases are kept" in await shop.run("stack history shop")
     await shop.run("stack rollback shop")
     assert shop.versions("web") == "1"
 
