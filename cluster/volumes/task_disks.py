@@ -30,6 +30,7 @@ from cluster.linux.mount_table import (
 )
 from cluster.model.errors import ClusterError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, safe_identifier, storage_fault
+from cluster.model.node import Resource, ResourceSample
 from cluster.volumes.directory_calls import read_contents
 from cluster.volumes.disk_records import (
     DiskRecord,
@@ -113,6 +114,8 @@ class TaskDisks:
         self._down_until: dict[tuple[str, str], float] = {}
         """When the fault of each failed mount expires, by mount point and service."""
         self._changed = asyncio.Event()
+        self.usage: dict[str, ResourceSample] = {}
+        """The bytes in use on each monitored disk besides that of the data root, by mount point."""
 
     async def check(self, task: str, service: str, sources: Sequence[Source]) -> None:
         """Check that a task would find its data, and report a failure as a fault of its service.
@@ -216,6 +219,7 @@ class TaskDisks:
             self._forget_expired()
             if not self._users and not self._down_until:
                 board.set(_BOARD_SOURCE, [])
+                self.usage = {}
                 await self._changed.wait()
                 continue
             interval_s = MONITOR_INTERVAL_S
@@ -248,6 +252,8 @@ class TaskDisks:
         used = [(user, _mounts_of(user, mounts)) for user in users]
         distinct = {mount for _, of_user in used for mount in of_user.values()}
         kinds = await self._probe(distinct)
+        responding = {it.point for it, kind in kinds.items() if kind is not FaultKind.STORAGE_HUNG}
+        self.usage = {point: it for point, it in self.usage.items() if point in responding}
         faults = [it for user, of_user in used for it in self._faults(user, of_user, kinds)]
         for mount_point, service in self._down_until:
             faults += [
@@ -367,11 +373,18 @@ class TaskDisks:
 
         async def probe(mount: MountEntry) -> None:
             try:
-                kinds[mount] = write_fault(mount, await self._storage.usage(mount))
+                disk = await self._storage.usage(mount)
             except StorageTimeoutError:
                 kinds[mount] = FaultKind.STORAGE_HUNG
             except OSError as error:
                 logger.debug("failed to probe file system: path=%s error=%s", mount.point, error)
+            else:
+                kinds[mount] = write_fault(mount, disk)
+                if mount.kind not in _WITHOUT_DATA:
+                    size_bytes = disk.f_blocks * disk.f_frsize
+                    used_bytes = size_bytes - disk.f_bavail * disk.f_frsize
+                    sample = ResourceSample(Resource.DISK_BYTES, used_bytes, size_bytes)
+                    self.usage[mount.point] = sample
 
         storage = (it for it in mounts if it.kind not in _KERNEL_INTERFACES)
         probed = [it for it in storage if not self._storage.is_of_data_root(it)]

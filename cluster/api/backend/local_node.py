@@ -20,7 +20,7 @@ from cluster.model.cluster import FloatingAddress
 from cluster.model.errors import UnavailableError
 from cluster.model.faults import FaultBoard
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.node import Condition, Finding
+from cluster.model.node import Condition, Finding, ResourceSample
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import HealthReport, Task
 from cluster.runtime.base import Exec, ExecSpec, Runtime
@@ -95,6 +95,8 @@ class AgentView:
     conditions: frozenset[Condition] = frozenset()
     unreachable: frozenset[str] = frozenset()
     """The IDs of the nodes to which a tunnel is broken."""
+    samples: Sequence[ResourceSample] = ()
+    """The latest measurements from which `conditions` follow."""
 
 
 @dataclass(frozen=True, slots=True)

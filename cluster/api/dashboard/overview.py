@@ -23,6 +23,7 @@ from cluster.api.dashboard.merge import ingress_tables, measured_tables
 from cluster.api.dashboard.reports import NodeReport
 from cluster.api.dashboard.rows import EventRow, NetworkRow, NodeRow, Source, Tables
 from cluster.api.dashboard.sampling import PERIOD_S, report_node
+from cluster.api.dashboard.stacks import StackRows
 from cluster.api.dashboard.state import ServiceRows, network_row, node_row, volume_rows
 from cluster.api.dashboard.worker_snapshot import worker_snapshot
 from cluster.api.engine.events import EventHistory
@@ -162,9 +163,13 @@ class _Model:
         )
         self._known = ClusterView(backend)
         self._rows = ServiceRows()
+        self._stacks = StackRows()
         self._networks: dict[str, NetworkRow] = {}
         self._timeline: dict[str, EventRow] = {}
         self._last_event = 0
+        # A worker has not received the events of the cluster.
+        is_manager = backend.membership().is_manager
+        self._events_since = events.complete_since if is_manager else backend.now()
         self._measured: Tables = {}
         self._measured_at = 0.0
         self._stale_since: float | None = None
@@ -175,6 +180,7 @@ class _Model:
         problems = known.problems()
         concerning, leader = by_object(problems), self._backend.raft_view().leader
         rows.update(known.snapshot, known.unreachable, now, concerning)
+        self._stacks.update(known.snapshot)
         nodes: dict[str, NodeRow] = {
             key: node_row(
                 node, leader, concerning.get(key, ()), is_unreachable=key in known.unreachable
@@ -190,6 +196,9 @@ class _Model:
             if row := timeline.event_row(event):
                 new_rows[str(number)] = row
         self._timeline = timeline.extended(self._timeline, new_rows)
+        if len(self._timeline) == timeline.EVENTS_MAX:
+            oldest = min(row.at for row in self._timeline.values())
+            self._events_since = max(self._events_since, oldest)
         agent = self._backend.agent()
         return {
             **ingress_tables(
@@ -200,6 +209,7 @@ class _Model:
             "nodes": nodes,
             "networks": self._networks,
             "services": rows.services,
+            "stacks": self._stacks.stacks,
             "tasks": rows.tasks,
             "volumes": volume_rows(known.snapshot),
             "events": self._timeline,
@@ -230,4 +240,4 @@ class _Model:
         else:
             notice, since = "", None
         self._stale_since = since
-        return Source(facts.hostname, membership.is_manager, notice, since)
+        return Source(facts.hostname, membership.is_manager, notice, since, self._events_since)

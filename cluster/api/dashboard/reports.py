@@ -19,6 +19,7 @@ TEXT_LENGTH_MAX = 1000
 """The maximum number of characters in a log line or in health check output."""
 LINES_MAX = 100
 """The maximum number of log lines in one report. Older lines are dropped."""
+DISKS_MAX = 16
 Number = Annotated[float, Meta(ge=0, le=1e18)]
 Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 
@@ -55,6 +56,15 @@ class Traffic(Struct, omit_defaults=True):
     """The same requests by latency bucket: its upper bound in milliseconds, or `Infinity`."""
 
 
+class Disk(Struct, frozen=True, array_like=True):
+    """The usage of a node's file system. Blocks that are reserved for root count as used."""
+
+    mount_point: Text
+    """It is empty for the file system of the data root."""
+    used_bytes: Number
+    size_bytes: Number
+
+
 class Load(Struct, frozen=True):
     """The resource usage of a node, which is a row of the `loads` table."""
 
@@ -68,6 +78,8 @@ class Load(Struct, frozen=True):
     """Bytes per second sent to other nodes through VXLAN, by network ID."""
     floating_addresses: Annotated[list[Text], Meta(max_length=FLOATING_ADDRESSES_MAX)] = []
     """The floating addresses that the node holds."""
+    disks: Annotated[list[Disk], Meta(max_length=DISKS_MAX)] = []
+    """The file system of the data root, and the others that the node's tasks mount."""
 
 
 class Link(Struct, frozen=True, array_like=True):

@@ -42,6 +42,8 @@ class Source(Struct, frozen=True):
     It is empty if the data is complete and current.
     """
     stale_since: float | None
+    events_since: float
+    """The time before which the `events` table has only the failures of the task history."""
 
 
 class Viewer(Struct, frozen=True):
@@ -145,6 +147,15 @@ class ServiceRow(Struct, frozen=True):
     stack: str = ""
     activity: str = ""
     """Explains the replica count: `starting`, `completed`, or a scheduled job's last result."""
+
+
+class StackRow(Struct, frozen=True):
+    """The release that a stack runs, in the `stacks` table, keyed by the stack's name."""
+
+    release: int | None
+    commit: str
+    note: str
+    """Why the release is unknown, or the result of its deployment unless that has succeeded."""
 
 
 class NetworkRow(Struct, frozen=True):

@@ -19,8 +19,10 @@ from cluster.aio.task_group import TaskGroup
 from cluster.api.backend.local_node import AgentView, LocalNode, LocalTasks, require_agent
 from cluster.api.dashboard.merge import targets_of
 from cluster.api.dashboard.reports import (
+    DISKS_MAX,
     LINES_MAX,
     TEXT_LENGTH_MAX,
+    Disk,
     Line,
     Link,
     Load,
@@ -33,6 +35,7 @@ from cluster.api.dashboard.reports import (
 )
 from cluster.api.swarm.log_collector import has_output
 from cluster.model.ids import TaskId
+from cluster.model.node import Resource
 from cluster.model.syntax.host_port import host_port
 from cluster.runtime.base import TaskRuntimeError, TaskUsage
 from dataplane.driver import NamespaceCounters, port_target, vip_target
@@ -96,9 +99,8 @@ async def report_node(backend: LocalNode, send: Callable[[NodeReport], Awaitable
         after, at = await _totals(backend), clock()
         found = rates(before, after, at - before_at)
         traffic = traffic_by_service(found, _owners(*_local(backend)))
-        report = NodeReport(
-            _load(found, traffic, _held(backend)), traffic, read_links(backend, found)
-        )
+        load = _load(found, traffic, _held(backend), _disks(backend))
+        report = NodeReport(load, traffic, read_links(backend, found))
         before, before_at, pause_s = after, at, _pause_s(PERIOD_S, clock() - began)
         await send(report)
 
@@ -371,7 +373,18 @@ def _held(backend: LocalNode) -> list[str]:
     return [address for address, it in statuses.items() if it.state is AddressState.HOLDER]
 
 
-def _load(found: Totals, traffic: Mapping[str, Traffic], held: list[str]) -> Load:
+def _disks(backend: LocalNode) -> list[Disk]:
+    """Return the latest measurements of the node's monitors. A hung disk cannot block this."""
+    samples = require_agent(backend).view().samples
+    disks = [Disk("", it.used, it.limit) for it in samples if it.resource is Resource.DISK_BYTES]
+    for mount_point, usage in sorted(backend.volumes.disks.usage.items()):
+        disks.append(Disk(mount_point[:TEXT_LENGTH_MAX], usage.used, usage.limit))
+    return disks[:DISKS_MAX]
+
+
+def _load(
+    found: Totals, traffic: Mapping[str, Traffic], held: list[str], disks: list[Disk]
+) -> Load:
     busy, idle = found["busy", "", ""], found["idle", "", ""]
     memory = psutil.virtual_memory()
     return Load(
@@ -381,6 +394,7 @@ def _load(found: Totals, traffic: Mapping[str, Traffic], held: list[str]) -> Loa
         sent_bytes=round(sum(each.sent_bytes for each in traffic.values())),
         tunnels={key[2]: rate for key, rate in found.items() if key[:2] == ("sent", "") and rate},
         floating_addresses=held,
+        disks=disks,
     )
 
 

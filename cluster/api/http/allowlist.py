@@ -177,6 +177,7 @@ DASHBOARD = _tree(
     problems=MapOf(_tree(
         "kind severity subject remedy node services reason origins caused_by", cause=HEADLINE
     )),
+    stacks=MapOf(_tree("release commit note")),
     volumes=MapOf(_tree("name node service state")),
     events=MapOf(_tree("at lane subject", text=HEADLINE)),
     replicas=MapOf(_tree("health last_line", "usage")),

@@ -465,6 +465,7 @@ class Agent:
             lambda with_open: self._data_plane.flows.read(with_open=with_open),
             self.monitor.stats.conditions,
             network.unreachable,
+            self.monitor.stats.samples,
         )
 
     def local_tasks(self, only: Collection[TaskId] = ()) -> LocalTasks:

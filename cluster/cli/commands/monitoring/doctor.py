@@ -12,7 +12,7 @@ import click
 
 from cluster.client.errors import EXIT_ERROR, EXIT_UNREACHABLE, DaemonUnreachableError
 from cluster.linux.default_paths import default_data_root
-from cluster.terminal.options import client, context_name, format_option
+from cluster.terminal.options import client, format_option
 from cluster.terminal.output import Table, echo, show
 
 _HEADERS = {"Severity": "SEVERITY", "Node": "NODE", "Check": "CHECK", "Text": "FINDING"}

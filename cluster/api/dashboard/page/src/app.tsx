@@ -13,6 +13,7 @@ import { Badge, levelOf } from "./parts";
 import { ServiceView } from "./service";
 import { StacksView } from "./stacks";
 import {
+  causes,
   cluster,
   connectionError,
   coverage,
@@ -93,7 +94,7 @@ function Status() {
       <small>live from {source.value?.name}</small>
       <a href="#/">
         {worst ? (
-          <Badge level={levelOf(worst)}>{plural(problems.value.length, "problem")}</Badge>
+          <Badge level={levelOf(worst)}>{plural(causes.value.length, "problem")}</Badge>
         ) : source.value?.is_manager ? (
           <Badge level="ok">No problems</Badge>
         ) : (

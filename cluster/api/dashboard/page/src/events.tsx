@@ -3,7 +3,7 @@ import { signal } from "@preact/signals";
 import { now } from "./client";
 import { clock, count, date, duration, UNKNOWN } from "./format";
 import { Badge, Panel, Table } from "./parts";
-import { events, hasResponses, samples, services } from "./store";
+import { events, hasResponses, samples, services, source } from "./store";
 
 const LEVELS = { update: "warning", fault: "critical", change: "ended" } as const;
 const SPANS_S = [120, 900, 3600, 86400];
@@ -11,6 +11,8 @@ const SPANS_S = [120, 900, 3600, 86400];
 const GAP_S = 6;
 const span = signal(SPANS_S[0]!);
 const percent = (at: number) => Math.min(100, 100 - ((now.value - at) / span.value) * 100);
+const gap = (since: number) =>
+  `Before ${date(since)} ${clock(since)}, this node knows only the failures in the task history.`;
 
 export const EventsView = () => (
   <>
@@ -38,7 +40,7 @@ export const EventsView = () => (
         <Axis />
       </div>
     </Panel>
-    <Panel title="All events">
+    <Panel title="All events" hint={gap(source.value?.events_since ?? 0)}>
       <Table label="Events" head={["Time", "Kind", "Subject", "Description"]}>
         {events.value.map((event) => (
           <tr key={event.id}>

@@ -16,8 +16,8 @@ export const known = (value: number | null | undefined, format: (value: number) 
   value == null ? UNKNOWN : format(value);
 
 export function bytes(value: number): string {
-  const power = Math.min(3, Math.floor(Math.log10(Math.max(1, value + 0.5)) / 3));
-  return `${Number((value / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB"][power]}`;
+  const power = Math.min(4, Math.floor(Math.log10(Math.max(1, value + 0.5)) / 3));
+  return `${Number((value / 1000 ** power).toPrecision(3))} ${["B", "kB", "MB", "GB", "TB"][power]}`;
 }
 
 /** Uses binary units, as memory limits do. */

@@ -64,7 +64,7 @@ function Totals() {
         Replicas: ifLoaded(`${ready}/${desired}`),
         "Connections/s": rate(totals.connections),
         "Rejected connections/s": rate(totals.errors),
-        "HTTP 5xx/s": services.some(store.hasResponses) ? rate(totals.serverErrors) : UNKNOWN,
+        ...(services.some(store.hasResponses) && { "HTTP 5xx/s": rate(totals.serverErrors) }),
         Sent: rate(totals.bytes, byteRate),
       }}
     />
@@ -73,7 +73,8 @@ function Totals() {
 
 function Attention() {
   const [problems, showsAll] = [store.problems.value, useSignal(false)];
-  const shown = showsAll.value ? problems : problems.slice(0, PROBLEMS_MAX);
+  const causeCount = store.causes.value.length;
+  const max = showsAll.value ? Infinity : PROBLEMS_MAX;
   return (
     <Panel title="Needs attention">
       {!store.isLive.value ? (
@@ -81,9 +82,9 @@ function Attention() {
       ) : (
         !problems.length && <p class="hint">This node knows of no problems.</p>
       )}
-      <Problems of={shown} />
-      {shown.length < problems.length && (
-        <button onClick={() => (showsAll.value = true)}>Show all {problems.length}</button>
+      <Problems of={problems} max={max} />
+      {max < causeCount && (
+        <button onClick={() => (showsAll.value = true)}>Show all {causeCount}</button>
       )}
     </Panel>
   );

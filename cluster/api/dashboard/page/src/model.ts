@@ -17,6 +17,8 @@ export interface Problem {
   remedy: string;
   node: string;
   services: string[];
+  /** The `id` of the root cause, whose remedy this problem has. */
+  caused_by: number | null;
 }
 export interface Node extends StatusRow {
   role: string;
@@ -61,6 +63,11 @@ export interface Service extends StatusRow {
   anti_spoofing: boolean | null;
   balance: string;
   vips6: Record<string, string>;
+}
+export interface Stack {
+  release: number | null;
+  commit: string;
+  note: string;
 }
 export interface Network {
   id: string;
@@ -122,6 +129,7 @@ export interface Load {
   received_bytes: number;
   sent_bytes: number;
   tunnels: Rates;
+  disks: [mountPoint: string, usedBytes: number, sizeBytes: number][];
 }
 export type Link = [
   state: string,
@@ -134,6 +142,7 @@ export interface Source {
   is_manager: boolean;
   notice: string;
   stale_since: number | null;
+  events_since: number;
 }
 export interface Balancer {
   id: string;

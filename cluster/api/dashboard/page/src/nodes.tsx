@@ -2,7 +2,7 @@
 import { computed, useComputed } from "@preact/signals";
 import { useMemo } from "preact/hooks";
 import { ActionButton } from "./actions";
-import { byteRate, count, plural } from "./format";
+import { byteRate, bytes, count, plural } from "./format";
 import type { Level, Link, Node, Task } from "./model";
 import { Badge, Bar, Panel, Problems, Table, mostSevereFirst } from "./parts";
 import { byLevel, cluster, floating, nodes, problems, tasksOfNode } from "./store";
@@ -155,6 +155,13 @@ function NodeCard({ node }: { node: Node }) {
             share={load.memory}
             text={used(load.memory, (node.memory_bytes ?? 0) / 2 ** 30, "GiB")}
           />
+          {load.disks.map(([mountPoint, usedBytes, sizeBytes]) => (
+            <Bar
+              label={mountPoint || "Disk"}
+              share={usedBytes / (sizeBytes || 1)}
+              text={`${Math.round((usedBytes / (sizeBytes || 1)) * 100)}% of ${bytes(sizeBytes)}`}
+            />
+          ))}
           <p class="hint">
             {byteRate(load.received_bytes)} in · {byteRate(load.sent_bytes)} out
           </p>

@@ -5,7 +5,9 @@ import { useMemo } from "preact/hooks";
 import { now } from "./client";
 import { duration } from "./format";
 import type { Level, Service, Problem, Task } from "./model";
-import { byLevel, byName } from "./store";
+import { byLevel, byName, cluster } from "./store";
+
+const CONSEQUENCES_MAX = 20;
 
 type Children = { children: ComponentChildren };
 
@@ -51,22 +53,46 @@ function pageOf({ node, services }: Problem): string {
   return services.length ? `#/service/${services[0]}` : "#/network";
 }
 
-/** Problems with their causes and remedies. A remedy has its commands in backticks. */
-export const Problems = ({ of }: { of: Problem[] }) =>
-  of.length ? (
+const Sentence = ({ of }: { of: Problem }) => (
+  <>
+    <i class="dot" />{" "}
+    <a href={pageOf(of)}>
+      <strong>{of.subject}</strong>
+    </a>{" "}
+    {of.cause}.
+  </>
+);
+
+/** Lists the causes of some problems, each with its remedy, and with those problems below it. */
+export function Problems({ of, max = Infinity }: { of: Problem[]; max?: number }) {
+  const ids = new Set(of.map((problem) => String(problem.caused_by ?? problem.id)));
+  const shown = [...ids].slice(0, max).flatMap((id) => cluster.problems.value.get(id) ?? []);
+  return shown.length ? (
     <ul class="problems">
-      {of.map((problem) => (
-        <li key={problem.id} class={`notice ${levelOf(problem)}`}>
-          <i class="dot" />{" "}
-          <a href={pageOf(problem)}>
-            <strong>{problem.subject}</strong>
-          </a>{" "}
-          {problem.cause}.
+      {shown.map((cause) => (
+        <li key={cause.id} class={`notice ${levelOf(cause)}`}>
+          <Sentence of={cause} />
           <p class="remedy">
-            {problem.remedy.split("`").map((text, i) => (i % 2 ? <code>{text}</code> : text))}.
+            {cause.remedy.split("`").map((text, i) => (i % 2 ? <code>{text}</code> : text))}.
           </p>
+          <Consequences of={of.filter((it) => String(it.caused_by) === cause.id)} />
         </li>
       ))}
+    </ul>
+  ) : null;
+}
+
+const Consequences = ({ of }: { of: Problem[] }) =>
+  of.length ? (
+    <ul class="consequences" aria-label="Consequences">
+      {of.slice(0, CONSEQUENCES_MAX).map((problem) => (
+        <li key={problem.id} class={levelOf(problem)}>
+          <Sentence of={problem} />
+        </li>
+      ))}
+      {of.length > CONSEQUENCES_MAX && (
+        <li>“hivewire doctor” lists {of.length - CONSEQUENCES_MAX} more.</li>
+      )}
     </ul>
   ) : null;
 

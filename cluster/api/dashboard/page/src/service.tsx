@@ -3,7 +3,7 @@ import { signal, useSignal, useSignalEffect } from "@preact/signals";
 import { useLayoutEffect, useMemo, useRef } from "preact/hooks";
 import { ActionButton } from "./actions";
 import { CONNECTING, follow, table } from "./client";
-import { byteRate, bytes, clock, count, date, known, memory, percent, UNKNOWN } from "./format";
+import { byteRate, bytes, clock, count, date, known, memory, percent } from "./format";
 import type { Balancer, Line, Replica, Service, Task } from "./model";
 import { Guests, NetworkLink } from "./networks";
 import {
@@ -63,6 +63,7 @@ export function ServiceView({ id }: { id: string }) {
         </p>
       )}
       <Replicas id={id} detail={detail} isLive={!error.value} />
+      <Logs detail={detail} />
       {service && <Volumes of={service.name} />}
       {service && (
         <div class="split">
@@ -71,7 +72,6 @@ export function ServiceView({ id }: { id: string }) {
         </div>
       )}
       {service && <Diagnose service={service} />}
-      <Logs detail={detail} />
     </>
   );
 }
@@ -96,9 +96,7 @@ function Summary({ service }: { service: Service }) {
             Replicas: `${service.ready}/${desired}`,
             "Connections/s": rate(traffic.connections),
             "Rejected connections/s": rate(traffic.errors),
-            ...(hasResponses(service)
-              ? { "Requests/s": rate(traffic.requests) }
-              : { "HTTP 5xx/s": UNKNOWN }),
+            ...(hasResponses(service) ? { "Requests/s": rate(traffic.requests) } : {}),
             ...(service.allow ? { "Denied packets/s": rate(traffic.denied) } : {}),
             Received: rate(traffic.received_bytes, byteRate),
             Sent: rate(traffic.sent_bytes, byteRate),
@@ -157,6 +155,9 @@ function Replicas({ id, detail, isLive }: { id: string; detail: Detail; isLive: 
   const ended = [...cluster.tasks.value.values()]
     .filter((task) => task.service === id && task.level === "ended")
     .sort((a, b) => b.since - a.since);
+  // Later shutdowns must not displace a failure.
+  const failed = ended.filter((task) => task.state === "failed").slice(0, ENDED_MAX);
+  const past = ended.filter((task, i) => i < ENDED_MAX || failed.includes(task));
   return (
     <>
       <Panel title="Replicas">
@@ -164,7 +165,7 @@ function Replicas({ id, detail, isLive }: { id: string; detail: Detail; isLive: 
           label="Replicas"
           head={["Replica", "State", "Node", "Since", "Health", "Last output"]}
         >
-          {[...live.slice(0, max.value), ...ended.slice(0, ENDED_MAX)].map((task) => {
+          {[...live.slice(0, max.value), ...past].map((task) => {
             const replica = detail.replicas.value.get(task.id);
             const health =
               replica?.health === "none"
@@ -195,6 +196,11 @@ function Replicas({ id, detail, isLive }: { id: string; detail: Detail; isLive: 
             );
           })}
         </Table>
+        {ended.length >= ENDED_MAX && (
+          <p class="hint">
+            Older tasks are left out. “hivewire service ps” lists all that are kept.
+          </p>
+        )}
         {live.length > max.value && (
           <button onClick={() => (max.value = Infinity)}>Show all {live.length}</button>
         )}
@@ -383,7 +389,7 @@ function Logs({ detail }: { detail: Detail }) {
       hint={
         paused.value
           ? "Paused: scroll to the end to follow."
-          : "Following the newest lines. Use “hivewire service logs” for the full log."
+          : "Following the newest lines. “hivewire service logs” prints all that are kept."
       }
     >
       <div

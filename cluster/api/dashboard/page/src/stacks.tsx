@@ -1,19 +1,10 @@
 // The services grouped by stack, and the volumes that their replicas are bound to.
-import { known, UNKNOWN } from "./format";
+import { known } from "./format";
 import type { Level, Service } from "./model";
 import { Badge, Panel, Table, toneOf } from "./parts";
 import { percentile } from "./responses";
 import { byName, cluster, compare, hasResponses, nodes, rate, services, source } from "./store";
 
-const HEAD = [
-  "Service",
-  "Replicas",
-  "Restarts",
-  "Conn/s",
-  "HTTP 5xx/s",
-  "95th percentile",
-  "Problem",
-];
 const LEVELS: Record<string, Level> = { bound: "ok", moving: "warning", "stale copy": "ended" };
 
 export function StacksView() {
@@ -26,21 +17,51 @@ export function StacksView() {
       {stacks
         .sort((a, b) => Number(!a) - Number(!b) || compare(a, b))
         .map((stack) => (
-          <Panel key={stack} title={stack || "Other services"}>
-            <div class="stack">
-              <Table label={stack ? `Stack ${stack}` : "Other services"} head={HEAD}>
-                {services.value
-                  .filter((service) => service.stack === stack)
-                  .map((service) => (
-                    <Row key={service.id} service={service} restarts={restarts.get(service.id)} />
-                  ))}
-              </Table>
-            </div>
-          </Panel>
+          <Stack key={stack} name={stack} restarts={restarts} />
         ))}
       <Volumes />
     </>
   );
+}
+
+function Stack({ name, restarts }: { name: string; restarts: Map<string, number> }) {
+  const members = services.value.filter((service) => service.stack === name);
+  const hasHttp = members.some(hasResponses);
+  const http = hasHttp ? ["HTTP 5xx/s", "95th percentile"] : [];
+  const head = ["Service", "Replicas", "Restarts", "Conn/s", ...http, "Image", "Problem"];
+  return (
+    <Panel title={name || "Other services"} hint={describeRelease(name)}>
+      <Addresses of={members} />
+      <div class="stack">
+        <Table label={name ? `Stack ${name}` : "Other services"} head={head}>
+          {members.map((service) => (
+            <Row
+              key={service.id}
+              service={service}
+              restarts={restarts.get(service.id)}
+              hasHttp={hasHttp}
+            />
+          ))}
+        </Table>
+      </div>
+    </Panel>
+  );
+}
+
+function describeRelease(name: string): string {
+  const { release, commit, note } = cluster.stacks.value.get(name) ?? {};
+  return [release && `Release ${release}`, commit && `commit ${commit}`, note]
+    .filter(Boolean)
+    .join(" · ");
+}
+
+/** Lists where clients reach some services: at HTTPS hostnames, and at ports of the nodes. */
+function Addresses({ of }: { of: Service[] }) {
+  const addresses = of.flatMap(({ name, hostnames, ports }) => [
+    ...hostnames.map((hostname) => `https://${hostname} → ${name}`),
+    ...ports.map((port) => `port ${port.split(" ")[0]!.replace(":", ` → ${name}:`)}`),
+  ]);
+  return addresses.length ? <p class="hint">{addresses.join(" · ")}</p> : null;
 }
 
 /** Sums the counts of each service's slots. A slot's newest task has the highest count. */
@@ -57,7 +78,8 @@ function restartsByService(): Map<string, number> {
   return sums;
 }
 
-function Row({ service, restarts }: { service: Service; restarts?: number }) {
+function Row(props: { service: Service; restarts?: number; hasHttp: boolean }) {
+  const { service, restarts, hasHttp } = props;
   const traffic = cluster.traffic.value.get(service.id) ?? {};
   return (
     <tr class={service.level}>
@@ -71,10 +93,17 @@ function Row({ service, restarts }: { service: Service; restarts?: number }) {
       </td>
       <td data-label="restarts">{known(restarts, String)}</td>
       <td data-label="conn/s">{rate(traffic.connections)}</td>
-      <td data-label="5xx/s">
-        {hasResponses(service) ? rate(traffic.responses?.["5xx"]) : UNKNOWN}
-      </td>
-      <td data-label="p95">{percentile(traffic.latencies, 0.95)}</td>
+      {hasHttp && (
+        <>
+          <td data-label="5xx/s">
+            {hasResponses(service) ? rate(traffic.responses?.["5xx"]) : "–"}
+          </td>
+          <td data-label="p95">
+            {hasResponses(service) ? percentile(traffic.latencies, 0.95) : "–"}
+          </td>
+        </>
+      )}
+      <td class="text image">{service.image}</td>
       <td class="text">{service.problem || service.activity}</td>
     </tr>
   );

@@ -17,6 +17,7 @@ export const cluster = {
   ingress: table<m.Ingress>(),
   floating: table<m.Floating>(),
   services: table<m.Service>(),
+  stacks: table<m.Stack>(),
   tasks: table<m.Task>(),
   volumes: table<m.Volume>(),
   events: table<m.Event>(),
@@ -54,6 +55,8 @@ export const floating = computed(() => [...cluster.floating.value.values()].sort
 export const problems = computed(() =>
   [...cluster.problems.value.values()].sort((a, b) => compare(a.id, b.id)),
 );
+/** The problems that are not consequences of others. */
+export const causes = computed(() => problems.value.filter((it) => it.caused_by === null));
 export const isLive = computed(() => !connectionError.value && !source.value?.stale_since);
 export const totals = computed(() => {
   const rows = [...cluster.traffic.value.values()];

@@ -139,7 +139,8 @@ test("the only unhealthy replica among twenty services is listed first", async (
   await see("main li >> nth=0", /failing health check in shop_payments\.2 on.*database timeout/);
   await see(".remedy code", "hivewire service logs shop_payments");
   await see("[role=status]", "1 problem");
-  assert.equal(await page.locator(".card.critical").count(), 1);
+  await see(".card.warning", "shop_payments"); // its other replicas serve
+  assert.equal(await page.locator(".card.warning, .card.critical").count(), 1);
   await inspect("map");
 });
 
@@ -151,7 +152,9 @@ test("the service view shows health, logs, callers and load balancer endpoints",
   await see("[role=log]", "response:200");
   await see(".facts", "Called byshop_gateway");
   await see("[aria-label='Resource usage'] tr", /^shop_payments\.2\w\d[\d.]+%.* MiB.*0$/);
-  await see(".figures", "HTTP 5xx/sunknown");
+  assert.doesNotMatch(await find(".figures").textContent(), /5xx/);
+  const headings = await page.locator("h2").allTextContents();
+  assert.ok(headings.indexOf("Logs") < headings.indexOf("Load balancers"));
   await inspect("service");
 });
 
@@ -170,6 +173,8 @@ test("services are grouped by stack, with their volumes", async () => {
   await see("[aria-label='Other services'] tr", /^db1\/10/);
   await see("[aria-label=Volumes] tr", "dataw2dbbound");
   assert.equal(await page.locator("[aria-label='Stack shop'] tbody tr").count(), 20);
+  await see(".panel", /^shopRelease 1.*port 18420 → shop_web:80\/tcp/);
+  assert.equal(await page.locator("th", { hasText: "5xx" }).count(), 0);
   await inspect("stacks");
 });
 
@@ -310,7 +315,7 @@ test("guests and floating addresses are shown", ROOT_ONLY, async () => {
 
 test("nodes are grouped by zone", async () => {
   await follow("nav a", "Nodes");
-  await see(".node", "w2");
+  await see(".node", /w2.*Disk\d+% of \d/);
   assert.equal(await page.locator(".zone > h2").count(), 0);
   for (const node of ["w1", "w2"]) await hivewire(`node update --label-add zone=home ${node}`);
   await see(".zone", /^Zone home(?=.*w1ready)(?=.*w2ready)/);
@@ -338,7 +343,9 @@ test("a killed node is shown as down", async (t) => {
 test("the address and the guest of a dead node are problems", ROOT_ONLY, async () => {
   await follow("nav a", "Map");
   await see(".problems .critical", "address 198.18.0.200 has no holder");
-  await see(".problems .critical", "guest legacy is lost");
+  await see(".problems > .critical", /node w2 is down.*guest legacy is lost/);
+  await see(".card.critical", "db");
+  await inspect("consequences");
   await follow(".problems a", "guest legacy");
   await see("h1", "Guest legacy");
 });
