@@ -10,15 +10,14 @@ from bench.reporting import page, results
 from bench.reporting.output import Measurement, parse, print_line
 
 NAMES = (
+    "swarm",
     "commits",
     "creations",
     "overlay",
-    "vip",
     "policy",
     "ingress",
     "guest",
     "ipv6",
-    "orchestration",
     "containers",
     "pull",
     "image_transfer",

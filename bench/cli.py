@@ -18,10 +18,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
 
-from bench.orchestration import start_service
 from bench.reporting.output import ratio
 from bench.support.baseline import baseline_code
 from bench.support.peers import require_program
+from bench.support.services import start_service
 from deploy.demo.api import Api
 from tests.e2e.lab import local_cluster, short_directory
 from tests.support.previous_release import CHECKOUT

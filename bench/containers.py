@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from bench.orchestration import time_service
 from bench.reporting.output import print_line, ratio, value
 from bench.support.processes import pss
+from bench.support.services import time_service
 from cluster.images.image import Image, OnProgress
 from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore

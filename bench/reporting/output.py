@@ -1,7 +1,7 @@
 """Prints measurements as lines that `python -m bench` parses into the results file.
 
-A measurement is `value METRIC VALUE` or `ratio METRIC RATIO VALUE PEER_VALUE`. All other lines are
-for the reader only.
+A measurement is `value METRIC VALUE`, `pair METRIC VALUE PEER_VALUE` or
+`ratio METRIC RATIO VALUE PEER_VALUE`. All other lines are for the reader only.
 """
 
 from __future__ import annotations
@@ -34,6 +34,11 @@ def ratio(metric: str, ours: float, peer: float) -> None:
     print_line(f"ratio {metric} {ours / peer:.2f} {ours:.2f} {peer:.2f}")
 
 
+def pair(metric: str, ours: float, peer: float) -> None:
+    """Print hivewire's value and the peer's without a ratio, for example if they can be 0."""
+    print_line(f"pair {metric} {ours:.2f} {peer:.2f}")
+
+
 def value(metric: str, figure: float) -> None:
     """Print a measurement that has no peer."""
     print_line(f"value {metric} {figure:.2f}")
@@ -46,6 +51,8 @@ def parse(lines: Iterable[str]) -> dict[str, Measurement]:
         match line.split():
             case ["value", metric, ours]:
                 found[metric] = Measurement(float(ours))
+            case ["pair", metric, ours, peer]:
+                found[metric] = Measurement(float(ours), float(peer))
             case ["ratio", metric, quotient, ours, peer]:
                 found[metric] = Measurement(float(ours), float(peer), float(quotient))
             case _:

@@ -28,7 +28,7 @@ MAIN_METRICS = (
     "idle_worker_mb",
     "idle_worker_cpu_percent",
 )
-"""The results with which the page opens."""
+"""The results that follow the comparison with Swarm."""
 
 # Chart geometry, in pixels.
 _WIDTH, _TOP, _ROW, _BOTTOM = 800, 56, 36, 52
@@ -40,10 +40,15 @@ _FASTER, _SLOWER, _GRAY = "#2b6cb0", "#c05621", "#59636e"
 def generated_files(results: Sequence[MetricResult]) -> dict[Path, str]:
     """Return the up-to-date contents of the pages and the charts, keyed by path."""
     fleet = [it for it in results if it.benchmark == "fleet"]
-    others = [it for it in results if it.benchmark != "fleet" and it.run]
+    others = [it for it in results if it.benchmark not in ("fleet", "swarm") and it.run]
+    swarm = [it for it in results if it.benchmark == "swarm"]
+    comparisons = [
+        comparison([it for it in swarm if it.series == series])
+        for series in dict.fromkeys(it.series for it in swarm)
+    ]
     main = [it for metric in MAIN_METRICS for it in results if it.metric == metric]
     return {
-        PAGE: _filled(PAGE, table(main), table(others), hosts(others)),
+        PAGE: _filled(PAGE, *comparisons, table(main), table(others), hosts(others)),
         CHART: chart(others),
         SCALE_PAGE: _filled(SCALE_PAGE, _scale_table(fleet)),
         SCALE_CHART: _scale_chart(fleet),
@@ -89,6 +94,28 @@ def table(results: Sequence[MetricResult]) -> str:
     for number, note in enumerate(notes, start=1):
         lines.append(textwrap.fill(f"{number}. {note}", 100, subsequent_indent="   "))
     return "\n".join(lines) + "\n"
+
+
+def comparison(results: Sequence[MetricResult]) -> str:
+    """Return one series as a Markdown table, whose cells have hivewire's and the peer's value."""
+    cells = {(it.title, it.column): _comparison_cell(it) for it in results}
+    columns = list(dict.fromkeys(it.column for it in results))
+    lines = [f"| {results[0].series} | {' | '.join(columns)} |", "|---|" + "--:|" * len(columns)]
+    for title in dict.fromkeys(it.title for it in results):
+        row = [cells.get((title, column), "") for column in columns]
+        lines.append(f"| {title} | {' | '.join(row)} |")
+    return "\n".join(lines) + "\n"
+
+
+def _comparison_cell(result: MetricResult) -> str:
+    if result.value is None or result.peer_value is None:
+        return "not measured"
+    text = f"{_quantity(result.value, '')} / {_quantity(result.peer_value, result.unit)}"
+    if result.ratio:
+        text += f" = {result.ratio:.2f}"
+    is_worse = result.ratio > 1 if result.ratio else result.value > result.peer_value
+    is_cost = not result.metric.endswith("_spread")
+    return f"**{text}**" if is_worse and is_cost else text
 
 
 def hosts(results: Sequence[MetricResult]) -> str:

@@ -48,9 +48,11 @@ class MetricResult(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     reference: str = ""
     """Comparable figure from a separate measurement, for which no ratio is computed."""
     series: str = ""
-    """Title of the panel that shows this value in the chart of cost against size."""
+    """Title of the chart's panel (`fleet`) or of the table (`swarm`) that shows this value."""
     size: int = 0
     """Position on that panel's horizontal axis."""
+    column: str = ""
+    """Column of that table. `title` is the row."""
     value: float | None = None
     peer_value: float | None = None
     ratio: float | None = None
@@ -83,6 +85,8 @@ def updated(
     benchmark: str,
     measured: Mapping[str, Measurement],
     run: RunInfo,
+    *,
+    is_partial: bool = False,
 ) -> list[MetricResult]:
     """Return the results with one benchmark's measurements replaced.
 
@@ -91,13 +95,14 @@ def updated(
         benchmark: Name of the benchmark that ran.
         measured: Its measurements by metric name. Metrics without an entry are ignored.
         run: Details of the run, stored with each measurement.
+        is_partial: Only a part of the benchmark ran, so its other entries are kept.
 
     Raises:
         ValueError: If one of the benchmark's entries has no measurement.
     """
     entries: list[MetricResult] = []
     for old in results:
-        if old.benchmark != benchmark:
+        if old.benchmark != benchmark or (is_partial and old.metric not in measured):
             entries.append(old)
         elif new := measured.get(old.metric):
             figures = {"value": new.value, "peer_value": new.peer_value, "ratio": new.ratio}

@@ -42,13 +42,14 @@ def test_printed_measurement_replaces_only_its_entry(capsys: pytest.CaptureFixtu
     assert "| 40 ms | runc: 20 ms | 0.50 | 9.9.9 |" in page.table(latest)
 
 
-def test_page_opens_with_main_results_before_and_after_they_are_measured() -> None:
+def test_page_shows_main_results_before_and_after_they_are_measured() -> None:
     def opening(**figures: object) -> str:
         entries = [
             replace(it, **figures) if it.metric in page.MAIN_METRICS else it
             for it in results.load()
         ]
-        return page.generated_files(entries)[page.PAGE].partition("## All results")[0]
+        text = page.generated_files(entries)[page.PAGE]
+        return text.partition("## Main results")[2].partition("## All results")[0]
 
     assert opening(value=None, run=None).count("| not measured |") == 10
     assert opening(value=1, run=RUN).count("| 9.9.9 |") == 10

@@ -1,0 +1,20 @@
+"""Runs one step: `python3 -m lab SYSTEM STEP`."""
+
+from __future__ import annotations
+
+import sys
+
+from . import changes, costs
+from .cluster import Cluster
+
+_STEPS = {
+    "start": Cluster.start,
+    "footprint": costs.footprint,
+    "paths": costs.paths,
+    "updates": changes.updates,
+    "health": changes.health,
+    "failures": changes.failures,
+}
+
+if __name__ == "__main__":
+    _STEPS[sys.argv[2]](Cluster(sys.argv[1]))
