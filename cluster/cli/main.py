@@ -10,12 +10,16 @@ import io
 import os
 import sys
 from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import click
 
 from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.model.version import VERSION
 from cluster.terminal.go_flags import translate_flags
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 _COMMANDS: Mapping[str, tuple[str, str]] = {
     "address": ("cluster.cli.commands.networks.address", "address"),
@@ -52,40 +56,52 @@ _COMMANDS: Mapping[str, tuple[str, str]] = {
 }
 """Module and attribute name of each top-level command."""
 
-_HELP: Mapping[str, str] = {
-    "address": "Manage floating addresses.",
-    "config": "Manage configs.",
-    "context": "Manage saved connections to clusters.",
-    "cp": "Copy files between a task and the local file system.",
-    "daemon": "Run a node in the foreground.",
-    "dial-stdio": "Connect standard input and output to the daemon.",
-    "doctor": "Diagnose problems with this node and the cluster.",
-    "events": "Stream real-time events from the cluster.",
-    "exec": "Run a command in a running task on any node.",
-    "gossip": "Inspect this node's gossip state.",
-    "image": "Manage this node's images.",
-    "import": "Convert a Docker Swarm's services to stack files.",
-    "info": "Display information about this node and its swarm.",
-    "job": "Manage jobs that run on a schedule or on request.",
-    "local": "Run a multi-node cluster on this host.",
-    "logs": "Fetch the logs of a service or task.",
-    "machine": "Set up, upgrade and remove hosts over SSH.",
-    "network": "Manage overlay networks.",
-    "node": "Manage nodes.",
-    "port-forward": "Forward local ports to a task on any node.",
-    "secret": "Manage secrets.",
-    "service": "Manage services.",
-    "stack": "Manage stacks defined by Compose files.",
-    "stats": "Display the resource usage and restarts of tasks.",
-    "swarm": "Manage the swarm.",
-    "task": "List and inspect tasks.",
-    "top": "Display a live view of nodes, services and traffic.",
-    "ui": "Serve the dashboard on a local port.",
-    "user": "Manage users of the remote API.",
-    "version": "Show the client and daemon versions.",
-    "volume": "Manage volumes.",
+_HELP: Mapping[str, Mapping[str, str]] = {
+    "Common commands": {
+        "machine": "Set up, upgrade and remove hosts over SSH.",
+        "stack": "Manage stacks defined by Compose files.",
+        "logs": "Fetch the logs of a service or task.",
+        "doctor": "Diagnose problems with this node and the cluster.",
+    },
+    "Services and tasks": {
+        "service": "Manage services.",
+        "job": "Manage jobs that run on a schedule or on request.",
+        "task": "List and inspect tasks.",
+        "exec": "Run a command in a running task on any node.",
+        "cp": "Copy files between a task and the local file system.",
+        "port-forward": "Forward local ports to a task on any node.",
+    },
+    "Resources": {
+        "secret": "Manage secrets.",
+        "config": "Manage configs.",
+        "volume": "Manage volumes.",
+        "image": "Manage this node's images.",
+        "network": "Manage overlay networks.",
+        "address": "Manage floating addresses.",
+    },
+    "Monitoring": {
+        "ui": "Serve the dashboard on a local port.",
+        "top": "Display a live view of nodes, services and traffic.",
+        "stats": "Display the resource usage and restarts of tasks.",
+        "events": "Stream real-time events from the cluster.",
+        "info": "Display information about this node and its swarm.",
+        "gossip": "Inspect this node's gossip state.",
+        "version": "Show the client and daemon versions.",
+    },
+    "Clusters and access": {
+        "node": "Manage nodes.",
+        "swarm": "Manage the swarm.",
+        "user": "Manage users of the remote API.",
+        "context": "Manage saved connections to clusters.",
+        "local": "Run a multi-node cluster on this host.",
+        "import": "Convert a Docker Swarm's services to stack files.",
+        "daemon": "Run a node in the foreground.",
+        "dial-stdio": "Connect standard input and output to the daemon.",
+    },
 }
-"""First line of each command's help, repeated here so that `hivewire --help` imports no command."""
+"""The sections of `hivewire --help`. They repeat each command's first line, to import none."""
+_EQUIVALENTS = {"deploy": "stack deploy", "ps": "stack ps", "up": "stack deploy"}
+"""The commands to suggest for those that users know from Compose and similar tools."""
 _YOUNG_OBJECTS_MAX = 50_000
 """Net allocations that trigger a garbage collection. With CPython's default of 700, a command's
 imports cause dozens of collections that find almost nothing.
@@ -123,6 +139,9 @@ class _Commands(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         _check_platform(sys.platform, args[0])  # before the command's imports can fail
+        if args[0] in _EQUIVALENTS and not ctx.resilient_parsing:
+            equivalent = _EQUIVALENTS[args[0]]
+            ctx.fail(f"No such command {args[0]!r}. Did you mean 'hivewire {equivalent}'?")
         try:
             name, command, rest = super().resolve_command(ctx, args)
         except click.NoSuchCommand:  # click suggests only commands that are already imported
@@ -140,9 +159,19 @@ class _Commands(click.Group):
             target = error.filename or "the output"
             raise CliError(f"failed to write {target}: {error.strerror}") from error
 
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem[str]]:
+        from click.shell_completion import CompletionItem  # noqa: PLC0415
+
+        # A group would import every command for its help text.
+        texts = {name: text for section in _HELP.values() for name, text in section.items()}
+        commands = [CompletionItem(it, help=texts[it]) for it in texts if it.startswith(incomplete)]
+        return commands + click.Command.shell_complete(self, ctx, incomplete)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, _HELP[name]) for name in sorted(_COMMANDS)])
+        width = max(map(len, _COMMANDS))
+        for title, commands in _HELP.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), text) for name, text in commands.items()])
 
 
 @click.group(

@@ -82,8 +82,7 @@ def load(
     problems = Problems()
     loader = _Loader(read, problems)
     directory = posixpath.dirname(paths[0])
-    name = variables.get("COMPOSE_PROJECT_NAME") or loader.name(paths, variables)
-    name = name or _valid_name(default_name)
+    name = loader.name(paths, variables, default_name)
     variables = {**variables, "COMPOSE_PROJECT_NAME": name}
     root = loader.project(paths, directory, variables)
     problems.check()
@@ -113,6 +112,20 @@ def load(
         uses_name=loader.uses_name,
         **found,
     )
+
+
+def read_name(
+    paths: Sequence[str], variables: Mapping[str, str], read: ReadFile, default_name: str
+) -> str:
+    """Return the name that `load` gives a project, without validating the rest of its files.
+
+    Raises:
+        ComposeError: If a file cannot be read or parsed.
+    """
+    problems = Problems()
+    name = _Loader(read, problems).name(paths, variables, default_name)
+    problems.check()
+    return name
 
 
 def refers_to_name(content: bytes) -> bool:
@@ -157,15 +170,19 @@ class _Loader:
         self.uses_name |= refers_to_name(content)
         return content
 
-    def name(self, paths: Sequence[str], variables: Mapping[str, str]) -> str:
-        """Return the files' last top-level `name`, which their other values may refer to."""
+    def name(self, paths: Sequence[str], variables: Mapping[str, str], default: str) -> str:
+        """Return `Project.name`, which the files' other values may refer to."""
+        if chosen := variables.get("COMPOSE_PROJECT_NAME"):
+            return chosen
         name = ""
         for path in paths:
             with self._problems.collect():
                 for tree in self._documents(path, posixpath.dirname(paths[0]), Location(path, 0)):
                     if isinstance(tree.at("name").value, str):
                         name = interpolate(tree.at("name"), variables, Problems()).text() or name
-        return name if re.fullmatch(r"[a-zA-Z0-9][\w-]*", name, re.ASCII) else _valid_name(name)
+        if re.fullmatch(r"[a-zA-Z0-9][\w-]*", name, re.ASCII):
+            return name
+        return _valid_name(name) or _valid_name(default)
 
     def project(
         self,

@@ -11,18 +11,16 @@ from pathlib import Path
 
 from cluster.client.errors import CliError
 from cluster.compose.environment import dotenv, read_env_files
-from cluster.compose.project import Project, load, refers_to_name
+from cluster.compose.project import Project, load, read_name, refers_to_name
 from cluster.compose.stack import Stack, translate
 from cluster.compose.tree import Location, Problem, Problems, YamlNode
 from cluster.stack.inputs import DeployOptions
 from cluster.stack.project_files import file_mode, link_error, read_project_file
+from cluster.stack.project_markers import DEFAULT_FILES
 from cluster.stack.report import compose_errors, relative_location
 from cluster.terminal.output import echo
 
 _STACK_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_-]{0,39}")
-_FILES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml",
-          "docker-stack.yml", "docker-stack.yaml", "stack.yml", "stack.yaml")  # fmt: skip
-"""Default Compose file names. The first one that exists in the working directory is used."""
 _OVERRIDES = ("compose.override.yml", "compose.override.yaml", "docker-compose.override.yml",
               "docker-compose.override.yaml")  # fmt: skip
 """As in `docker compose`, the first one that exists is merged into a default Compose file."""
@@ -63,6 +61,38 @@ def load_project(
         ComposeError: If a file is invalid or cannot be read.
     """
     env = _EnvFiles()
+    paths, variables = _select(env, files, env_files, name)
+    if not paths:
+        raise CliError(f"no Compose file found: specify one with -c, or create {DEFAULT_FILES[0]}")
+    if paths[1:] and not files and not variables.get("COMPOSE_FILE"):
+        first, override = (Path(it).name for it in paths)
+        echo(f"note: {override} is merged: to omit it, use -c {first}", err=True)
+    read = partial(read_project_file, str(Path(paths[0]).parent), files)
+    project = load(paths, variables, read, profiles, default_name=Path.cwd().name)
+    warnings = (*env.problems.warnings, *project.warnings)
+    return replace(project, warnings=warnings, uses_name=project.uses_name or env.uses_name)
+
+
+def default_stack_name() -> str:
+    """Return the name that `stack deploy` would use without arguments, or "" outside a project.
+
+    The files need not be valid otherwise: a colleague may lack the variables that they require.
+
+    Raises:
+        CliError: If a file that could set the name cannot be read.
+    """
+    with compose_errors():
+        paths, variables = _select(_EnvFiles(), (), (), "")
+        if not paths:
+            return variables.get("COMPOSE_PROJECT_NAME", "")
+        read = partial(read_project_file, str(Path(paths[0]).parent), ())
+        return read_name(paths, variables, read, default_name=Path.cwd().name)
+
+
+def _select(
+    env: _EnvFiles, files: Sequence[str], env_files: Sequence[str], name: str
+) -> tuple[list[str], dict[str, str]]:
+    """Return the absolute paths of the Compose files, if any, and the variables for them."""
     variables = dict(os.environ)
     if name:
         variables["COMPOSE_PROJECT_NAME"] = name
@@ -70,13 +100,9 @@ def load_project(
     start = Path(files[0]).absolute().parent if files else Path.cwd()
     variables = env.add(variables, env_files, start)
     paths = [str(Path(it).absolute()) for it in files or _default_files(variables)]
-    directory = Path(paths[0]).parent
-    if directory != start and not env_files:
-        variables = env.add(variables, (), directory)
-    read = partial(read_project_file, str(directory), files)
-    project = load(paths, variables, read, profiles, default_name=Path.cwd().name)
-    warnings = (*env.problems.warnings, *project.warnings)
-    return replace(project, warnings=warnings, uses_name=project.uses_name or env.uses_name)
+    if paths and Path(paths[0]).parent != start and not env_files:
+        variables = env.add(variables, (), Path(paths[0]).parent)
+    return paths, variables
 
 
 class _EnvFiles:
@@ -116,11 +142,10 @@ def _default_files(variables: Mapping[str, str]) -> list[str]:
             if error := link_error(path, str(Path.cwd())):
                 raise CliError(f"invalid COMPOSE_FILE: {error}")
         return paths
-    path = next((name for name in _FILES if Path(name).is_file()), "")
+    path = next((name for name in DEFAULT_FILES if Path(name).is_file()), "")
     if not path:
-        raise CliError(f"no Compose file found: specify one with -c, or create {_FILES[0]}")
+        return []
     override = next((name for name in _OVERRIDES if Path(name).is_file()), "")
     if override and "compose" in path:
-        echo(f"note: {override} is merged: to omit it, use -c {path}", err=True)
         return [path, override]
     return [path]

@@ -12,6 +12,8 @@ from cluster.model.ids import ID_LENGTH
 from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.terminal.service_status import slot_of
 
+SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
+
 
 def container_path(daemon: Client, name: str) -> str:
     """Return the API path (`/containers/ID`) of a service, slot, task or container.
@@ -26,7 +28,7 @@ def container_path(daemon: Client, name: str) -> str:
     except ApiError as error:  # on a worker or without a leader, search the local containers
         if error.status != HTTPStatus.SERVICE_UNAVAILABLE:
             raise
-        query = {"filters": {"label": [f"com.docker.swarm.service.name={name}"]}}
+        query = {"filters": {"label": [f"{SERVICE_NAME_LABEL}={name}"]}}
         found = daemon.get("/containers/json", query).items()
         with suppress(ApiError):
             return _path(daemon, found[0].text("Id") if found else name)
@@ -55,9 +57,7 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     Raises:
         CliError: If the service exists but has no matching task.
     """
-    service, _, slot = name.rpartition(".")
-    is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # a global service's slot is a node ID
-    service, slot = (service, slot) if service and is_slot else (name, "")
+    service, slot = split_slot(name)
     found = daemon.find(f"/services/{segment(service)}")
     is_exact = found is not None and service in (found.text("Spec.Name"), found.text("ID"))
     if not is_exact and _is_container_name(daemon, name):
@@ -69,6 +69,13 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     if not tasks:
         raise CliError(f"no task found for {name}: see `hivewire service ps {service}`")
     return max(tasks, key=_rank)
+
+
+def split_slot(name: str) -> tuple[str, str]:
+    """Split `web.2` into the service and the slot. Any other name has an empty slot."""
+    service, _, slot = name.rpartition(".")
+    is_slot = slot.isdecimal() or len(slot) == ID_LENGTH  # a global service's slot is a node ID
+    return (service, slot) if service and is_slot else (name, "")
 
 
 def _is_container_name(daemon: Client, name: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cluster.cli.completion import names_of
 from cluster.client import contexts
 from cluster.client.api import Client
 from cluster.client.errors import CliError
@@ -51,14 +52,18 @@ def list_contexts(style: str) -> None:
 
 
 @context.command()
-@click.argument("name", help="Name of a context, or `default` for this computer's own daemon.")
+@click.argument(
+    "name",
+    shell_complete=names_of("context"),
+    help="Name of a context, or `default` for this computer's own daemon.",
+)
 def use(name: str) -> None:
     """Set the default context."""
     make_default(name)
 
 
 @context.command("rm")
-@click.argument("name", help="Name of the context.")
+@click.argument("name", shell_complete=names_of("context"), help="Name of the context.")
 def remove(name: str) -> None:
     """Remove a context. Its cluster keeps running."""
     contexts.remove(name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cluster.cli.names import Kind, name_argument
 from cluster.client.api import Client, segment
 from cluster.client.errors import EXIT_ERROR, EXIT_INTERRUPTED, CliError
 from cluster.client.json_object import JsonObject
@@ -23,7 +24,9 @@ _HEADERS = {
 _EXIT_CODES = range(1, 256)
 _RAW = LogStyle(raw=True)
 _BOTH_STREAMS = {"stdout": "1", "stderr": "1"}
-_job_argument = click.argument("name", metavar="JOB", help="Job name or ID.")
+_job_argument = name_argument(
+    "name", Kind.JOB, is_inferred=True, metavar="JOB", help="Job name or ID."
+)
 
 
 @click.group()

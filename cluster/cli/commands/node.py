@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import click
 
 from cluster.cli.commands.tasks.task import show_tasks
+from cluster.cli.completion import names_of
 from cluster.client import contexts
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError, for_each
@@ -71,6 +72,7 @@ def _row(item: JsonObject, own_id: str) -> dict[str, str]:
     nargs=-1,
     required=True,
     metavar="NODE|self...",
+    shell_complete=names_of("node"),
     help="Node names or IDs, or `self` for the current node.",
 )
 @format_option
@@ -81,7 +83,12 @@ def inspect(names: tuple[str, ...], style: str) -> None:
 
 
 @node.command()
-@click.argument("name", metavar="NODE", help="Node name or ID, or `self` for the current node.")
+@click.argument(
+    "name",
+    metavar="NODE",
+    shell_complete=names_of("node"),
+    help="Node name or ID, or `self` for the current node.",
+)
 @click.option(
     "--availability",
     type=click.Choice(["active", "pause", "drain"]),
@@ -116,14 +123,28 @@ def update(
 
 
 @node.command()
-@click.argument("names", nargs=-1, required=True, metavar="NODE...", help="Node names or IDs.")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NODE...",
+    shell_complete=names_of("node"),
+    help="Node names or IDs.",
+)
 def promote(names: tuple[str, ...]) -> None:
     """Promote one or more nodes to manager."""
     _set_roles(names, "manager", "Node {} promoted to a manager in the swarm.")
 
 
 @node.command()
-@click.argument("names", nargs=-1, required=True, metavar="NODE...", help="Node names or IDs.")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NODE...",
+    shell_complete=names_of("node"),
+    help="Node names or IDs.",
+)
 def demote(names: tuple[str, ...]) -> None:
     """Demote one or more managers to worker.
 
@@ -155,7 +176,14 @@ def _put_spec(daemon: Client, item: JsonObject, spec: Mapping[str, object]) -> N
 
 
 @node.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="NODE...", help="Node names or IDs.")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NODE...",
+    shell_complete=names_of("node"),
+    help="Node names or IDs.",
+)
 @click.option(
     "-f",
     "--force",
@@ -242,6 +270,7 @@ def accept_host() -> None:
     "names",
     nargs=-1,
     metavar="[NODE|self...]",
+    shell_complete=names_of("node"),
     help="Node names or IDs. Defaults to the current node.",
 )
 @list_options

@@ -7,6 +7,7 @@ from typing import BinaryIO
 
 import click
 
+from cluster.cli.completion import names_of
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
@@ -25,6 +26,11 @@ def _path(*names: str) -> str:
     group = click.get_current_context().parent
     kind = "" if group is None else group.command.name
     return "/".join([f"/{kind}s", *map(segment, names)])
+
+
+def _complete(context: click.Context, argument: click.Parameter, start: str) -> list[str]:
+    kind = context.parent.command.name if context.parent else None
+    return names_of(kind or "secret")(context, argument, start)
 
 
 @click.command("ls")
@@ -84,7 +90,12 @@ def _encoded(file: BinaryIO) -> str:
 
 @click.command()
 @click.argument(
-    "names", nargs=-1, required=True, metavar="NAME...", help="Names or IDs of secrets or configs."
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NAME...",
+    shell_complete=_complete,
+    help="Names or IDs of secrets or configs.",
 )
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
@@ -98,7 +109,7 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 
 @click.command()
 @click.option("--rollback", is_flag=True, help="Restore the data from before the last update.")
-@click.argument("name", help="Name or ID of the secret or config.")
+@click.argument("name", shell_complete=_complete, help="Name or ID of the secret or config.")
 @click.argument(
     "file",
     type=click.File("rb"),
@@ -127,7 +138,12 @@ def update(*, name: str, file: BinaryIO | None, rollback: bool, detach: bool, qu
 
 @click.command("rm")
 @click.argument(
-    "names", nargs=-1, required=True, metavar="NAME...", help="Names or IDs of secrets or configs."
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NAME...",
+    shell_complete=_complete,
+    help="Names or IDs of secrets or configs.",
 )
 def remove(*, names: tuple[str, ...]) -> None:
     """Remove one or more secrets or configs.

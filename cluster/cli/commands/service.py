@@ -9,6 +9,7 @@ import click
 
 from cluster.cli.commands.service_run import run
 from cluster.cli.commands.tasks.task import show_tasks
+from cluster.cli.names import Kind, name_argument
 from cluster.cli.service_options.declarations import create_options, update_options
 from cluster.cli.service_options.document import Options, Spec, texts
 from cluster.cli.service_options.file_reference import with_references
@@ -183,8 +184,14 @@ def _with_pinned_image(
 
 
 @service.command()
-@click.argument(
-    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+@name_argument(
+    "names",
+    Kind.SERVICE,
+    is_inferred=True,
+    nargs=-1,
+    required=True,
+    metavar="SERVICE...",
+    help="Service names or IDs.",
 )
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
@@ -195,8 +202,14 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 
 
 @service.command("ps")
-@click.argument(
-    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+@name_argument(
+    "names",
+    Kind.SERVICE,
+    is_inferred=True,
+    nargs=-1,
+    required=True,
+    metavar="SERVICE...",
+    help="Service names or IDs.",
 )
 @list_options
 def tasks(
@@ -210,8 +223,11 @@ def tasks(
 
 
 @service.command()
-@click.argument(
+@name_argument(
     "scales",
+    Kind.SERVICE,
+    is_inferred=False,
+    separator="=",
     nargs=-1,
     required=True,
     metavar="SERVICE=REPLICAS...",
@@ -246,7 +262,9 @@ def _scale(daemon: Client, name: str, replicas: int) -> JsonObject:
 
 
 @service.command(params=update_options())
-@click.argument("name", metavar="SERVICE", help="Service name or ID.")
+@name_argument(
+    "name", Kind.SERVICE, is_inferred=False, metavar="SERVICE", help="Service name or ID."
+)
 @click.option("--rollback", is_flag=True, help="Roll back to the previous specification.")
 @detach_options
 def update(*, name: str, rollback: bool, detach: bool, quiet: bool, **options: object) -> None:
@@ -300,7 +318,9 @@ def _post_update(
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE", help="Service name or ID.")
+@name_argument(
+    "name", Kind.SERVICE, is_inferred=False, metavar="SERVICE", help="Service name or ID."
+)
 @detach_options
 def rollback(*, name: str, detach: bool, quiet: bool) -> None:
     """Revert a service to its previous specification."""
@@ -313,8 +333,14 @@ def rollback(*, name: str, detach: bool, quiet: bool) -> None:
 
 
 @service.command("rm")
-@click.argument(
-    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+@name_argument(
+    "names",
+    Kind.SERVICE,
+    is_inferred=False,
+    nargs=-1,
+    required=True,
+    metavar="SERVICE...",
+    help="Service names or IDs.",
 )
 def remove(*, names: tuple[str, ...]) -> None:
     """Remove one or more services and stop their tasks."""
@@ -328,8 +354,12 @@ def remove(*, names: tuple[str, ...]) -> None:
 
 
 @service.command()
-@click.argument(
-    "name", metavar="SERVICE|TASK", help="A service name or ID, a task ID, or a slot such as web.2."
+@name_argument(
+    "name",
+    Kind.TASK,
+    is_inferred=True,
+    metavar="SERVICE|TASK",
+    help="A service name or ID, a task ID, or a slot such as web.2.",
 )
 @log_options
 @click.option(
@@ -357,8 +387,14 @@ def logs(*, name: str, access: bool, query: dict[str, str], style: LogStyle) -> 
 
 
 @service.command()
-@click.argument(
-    "names", nargs=-1, required=True, metavar="SERVICE...", help="Service names or IDs."
+@name_argument(
+    "names",
+    Kind.SERVICE,
+    is_inferred=True,
+    nargs=-1,
+    required=True,
+    metavar="SERVICE...",
+    help="Service names or IDs.",
 )
 @click.option("--dry-run", is_flag=True, help="Print the planned moves without starting them.")
 @detach_options

@@ -16,6 +16,7 @@ from cluster.cli.commands.tasks.execute import (
     relay,
     resize,
 )
+from cluster.cli.names import Kind, name_argument
 from cluster.client.api import Client, segment
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -29,7 +30,9 @@ _PREFIX_LENGTH_MAX = 50
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
-@click.argument("name", metavar="SERVICE", help="Service name or ID.")
+@name_argument(
+    "name", Kind.SERVICE, is_inferred=True, metavar="SERVICE", help="Service name or ID."
+)
 @click.argument(
     "command",
     nargs=-1,

@@ -17,6 +17,8 @@ import click
 from cluster.cli.commands.service import show_services
 from cluster.cli.commands.stack_logs import logs
 from cluster.cli.commands.tasks.task import show_tasks
+from cluster.cli.completion import names_of
+from cluster.cli.names import Kind, name_argument, stack_argument
 from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
@@ -113,6 +115,7 @@ def _file_options(function: _Function) -> _Function:
     "name",
     required=False,
     default="",
+    shell_complete=names_of("stack"),
     help="Stack name. Defaults to COMPOSE_PROJECT_NAME, then to `name:` in the Compose file, then "
     "to the name of the working directory.",
 )
@@ -176,7 +179,7 @@ def _connect_while_importing(module: str) -> None:
 
 
 @stack.command()
-@click.argument("name", help="Stack name.")
+@stack_argument()
 @format_option
 def history(*, name: str, style: str) -> None:
     """List the last five releases of a stack."""
@@ -206,7 +209,7 @@ def _release_row(release: JsonObject) -> dict[str, str]:
 
 
 @stack.command()
-@click.argument("name", help="Stack name.")
+@name_argument("name", Kind.STACK, is_inferred=False, help="Stack name.")
 @click.argument(
     "release",
     type=int,
@@ -288,7 +291,7 @@ def list_stacks(*, style: str) -> None:
 
 
 @stack.command()
-@click.argument("name", help="Stack name.")
+@stack_argument()
 @list_options
 def services(
     *, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool
@@ -299,7 +302,7 @@ def services(
 
 
 @stack.command("ps")
-@click.argument("name", help="Stack name.")
+@stack_argument()
 @list_options
 def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
     """List the tasks in a stack, including their history."""
@@ -313,7 +316,15 @@ stack.add_command(logs)
 
 
 @stack.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="STACK...", help="Stack names.")
+@name_argument(
+    "names",
+    Kind.STACK,
+    is_inferred=False,
+    nargs=-1,
+    required=True,
+    metavar="STACK...",
+    help="Stack names.",
+)
 @click.option(
     "-v",
     "--volumes",

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import click
 
+from cluster.cli.names import stack_argument
 from cluster.client.api import segment
 from cluster.terminal.logs import LogStyle, log_options, print_logs
 from cluster.terminal.options import client
 
 
 @click.command()
-@click.argument("name", metavar="STACK", help="Stack name.")
+@stack_argument()
 @log_options
 def logs(*, name: str, query: dict[str, str], style: LogStyle) -> None:
     """Fetch the logs of all services and jobs in a stack.

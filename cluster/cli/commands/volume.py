@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from cluster.cli.completion import names_of
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each
 from cluster.client.json_object import JsonObject, decode
@@ -138,8 +139,8 @@ def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) 
 
 
 @volume.command()
-@click.argument("name", metavar="VOLUME", help="Volume name.")
-@click.argument("node", help="Name or ID of the destination node.")
+@click.argument("name", metavar="VOLUME", shell_complete=names_of("volume"), help="Volume name.")
+@click.argument("node", shell_complete=names_of("node"), help="Name or ID of the destination node.")
 @_source_option
 def move(*, name: str, node: str, source: str) -> None:
     """Move a volume, and the tasks that use it, to another node.
@@ -219,7 +220,7 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
 
 
 @volume.command()
-@click.argument("name", metavar="VOLUME", help="Volume name.")
+@click.argument("name", metavar="VOLUME", shell_complete=names_of("volume"), help="Volume name.")
 @_source_option
 def export(*, name: str, source: str) -> None:
     """Write a volume of any node to standard output, as a tar archive.
@@ -273,7 +274,7 @@ def _hostnames_to_export(daemon: Client, name: str, node: str) -> dict[str, obje
 
 
 @volume.command()
-@click.argument("name", metavar="VOLUME", help="Volume name.")
+@click.argument("name", metavar="VOLUME", shell_complete=names_of("volume"), help="Volume name.")
 @click.option("--node", required=True, help="Name or ID of the node that gets the data.")
 @_source_option
 @click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
@@ -336,7 +337,7 @@ def _with_progress(
 
 
 @volume.command()
-@click.argument("name", metavar="VOLUME", help="Volume name.")
+@click.argument("name", metavar="VOLUME", shell_complete=names_of("volume"), help="Volume name.")
 @click.option(
     "--node",
     default="",
@@ -442,7 +443,14 @@ def create(
 
 
 @volume.command()
-@click.argument("names", nargs=-1, required=True, metavar="VOLUME...", help="Volume names.")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="VOLUME...",
+    shell_complete=names_of("volume"),
+    help="Volume names.",
+)
 @format_option
 def inspect(*, names: tuple[str, ...], style: str) -> None:
     """Display detailed information on one or more volumes."""
@@ -451,7 +459,14 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 
 
 @volume.command("rm")
-@click.argument("names", nargs=-1, required=True, metavar="VOLUME...", help="Volume names.")
+@click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="VOLUME...",
+    shell_complete=names_of("volume"),
+    help="Volume names.",
+)
 @click.option("-f", "--force", is_flag=True, help="Ignore volumes that do not exist.")
 @click.option(
     "--node",

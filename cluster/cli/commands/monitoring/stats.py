@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import click
 
+from cluster.cli.completion import names_of
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.units import human_size
@@ -25,7 +26,9 @@ _HEADERS = {
 
 
 @click.command()
-@click.argument("stack", default="", help="Show only the tasks of this stack.")
+@click.argument(
+    "stack", default="", shell_complete=names_of("stack"), help="Show only the tasks of this stack."
+)
 @click.option(
     "--no-stream", is_flag=True, help="Print once and exit. This is the default without a terminal."
 )

@@ -9,6 +9,7 @@ from itertools import groupby
 
 import click
 
+from cluster.cli.names import Kind, name_argument
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import service_name
@@ -26,8 +27,12 @@ _HEADERS = {
 
 
 @click.command()
-@click.argument(
-    "service", default="", help="Show only connections from or to this service or stack."
+@name_argument(
+    "service",
+    Kind.STACK_OR_SERVICE,
+    is_inferred=True,
+    default="",
+    help="Show only connections from or to this service or stack.",
 )
 @click.option("--denied", is_flag=True, help="Show only connections that a policy has denied.")
 @click.option(

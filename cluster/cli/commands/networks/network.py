@@ -7,6 +7,8 @@ import click
 from cluster.cli.commands.networks.attach import attach, attachments, detach
 from cluster.cli.commands.networks.flows import flows
 from cluster.cli.commands.networks.ipam import ipam_config
+from cluster.cli.completion import names_of
+from cluster.cli.names import Kind, name_argument
 from cluster.client.api import segment
 from cluster.client.errors import EXIT_ERROR, ApiError, for_each
 from cluster.client.json_object import JsonObject
@@ -151,7 +153,12 @@ def create(
 
 @network.command()
 @click.argument(
-    "names", nargs=-1, required=True, metavar="NETWORK...", help="Network names or IDs."
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NETWORK...",
+    shell_complete=names_of("network"),
+    help="Network names or IDs.",
 )
 @click.option(
     "-v",
@@ -169,7 +176,12 @@ def inspect(*, names: tuple[str, ...], verbose: bool, style: str) -> None:
 
 
 @network.command()
-@click.argument("name", metavar="NETWORK", help="Name or ID of an attachable network.")
+@click.argument(
+    "name",
+    metavar="NETWORK",
+    shell_complete=names_of("network"),
+    help="Name or ID of an attachable network.",
+)
 @click.argument("container", help="Name or ID of a standalone container on this node.")
 @click.option(
     "--alias",
@@ -185,7 +197,9 @@ def connect(*, name: str, container: str, aliases: tuple[str, ...]) -> None:
 
 
 @network.command()
-@click.argument("name", metavar="NETWORK", help="Network name or ID.")
+@click.argument(
+    "name", metavar="NETWORK", shell_complete=names_of("network"), help="Network name or ID."
+)
 @click.argument("container", help="Name or ID of a standalone container on this node.")
 def disconnect(*, name: str, container: str) -> None:
     """Disconnect a container from a network."""
@@ -194,7 +208,12 @@ def disconnect(*, name: str, container: str) -> None:
 
 @network.command("rm")
 @click.argument(
-    "names", nargs=-1, required=True, metavar="NETWORK...", help="Network names or IDs."
+    "names",
+    nargs=-1,
+    required=True,
+    metavar="NETWORK...",
+    shell_complete=names_of("network"),
+    help="Network names or IDs.",
 )
 @click.option(
     "-f",
@@ -235,8 +254,10 @@ def prune(*, force: bool) -> None:
 
 
 @network.command()
-@click.argument(
+@name_argument(
     "source",
+    Kind.TASK,
+    is_inferred=True,
     help="A service (its first running replica), a slot such as web.2, a task ID or a container.",
 )
 @click.argument(

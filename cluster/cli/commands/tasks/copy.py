@@ -16,6 +16,7 @@ from typing import IO
 
 import click
 
+from cluster.cli.names import Kind, name_argument
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
@@ -27,11 +28,19 @@ _GO_MODE_DIRECTORY = 1 << 31
 
 
 @click.command("cp")
-@click.argument(
-    "source", help="TASK:PATH, a local path, or - to read a tar archive from standard input."
+@name_argument(
+    "source",
+    Kind.TASK,
+    is_inferred=True,
+    separator=":",
+    help="TASK:PATH, a local path, or - to read a tar archive from standard input.",
 )
-@click.argument(
-    "destination", help="TASK:PATH, a local path, or - to write a tar archive to standard output."
+@name_argument(
+    "destination",
+    Kind.TASK,
+    is_inferred=False,
+    separator=":",
+    help="TASK:PATH, a local path, or - to write a tar archive to standard output.",
 )
 def copy(*, source: str, destination: str) -> None:
     """Copy files between a task and the local file system.

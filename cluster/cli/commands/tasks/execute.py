@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import click
 
+from cluster.cli.names import Kind, name_argument
 from cluster.client.api import Client
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.terminal.options import client
@@ -59,8 +60,10 @@ def process_options(function: _Function) -> _Function:
 
 
 @click.command("exec", context_settings={"allow_interspersed_args": False})
-@click.argument(
+@name_argument(
     "name",
+    Kind.TASK,
+    is_inferred=True,
     metavar="TASK",
     help="A task ID, a slot such as web.2, or a service (its first running replica).",
 )

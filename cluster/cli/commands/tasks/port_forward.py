@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 
 import click
 
+from cluster.cli.names import Kind, name_argument
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, CliError
 from cluster.model.confirmed_stream import FINISH_ON_CLOSE, RESET_ON_CLOSE
@@ -39,8 +40,10 @@ def _port_pair(text: str) -> tuple[int, int]:
 
 
 @click.command("port-forward")
-@click.argument(
+@name_argument(
     "name",
+    Kind.TASK,
+    is_inferred=True,
     metavar="SERVICE|TASK",
     help="A task ID, a slot such as web.2, or a service (its first running replica).",
 )
