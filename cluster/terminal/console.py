@@ -1,4 +1,4 @@
-"""Draws tables, progress bars and full-screen views on a terminal, with rich.
+"""Draws progress bars and full-screen views on a terminal, with rich.
 
 Importing rich is a large part of a command's run time, so callers import this module only when
 standard output is a terminal. rich disables colors if NO_COLOR is set.
@@ -9,11 +9,9 @@ control characters and bypasses rich's markup parser.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 
-from rich.cells import cell_len
 from rich.console import Console, Group
 from rich.live import Live
 from rich.progress_bar import ProgressBar
@@ -22,66 +20,7 @@ from rich.text import Text
 
 from cluster.model.syntax.text import printable
 
-_COLUMN_GAP = 3
-_WRAPPED_FIELDS = ("Error", "Ports", "Problem", "Text")
-"""Fields with free text, which may wrap. Other columns are never wrapped or truncated."""
-_WRAPPED_WIDTH_MIN = 20
 _BAR_WIDTH_MAX = 30
-_STATE_FIELDS = ("Availability", "CurrentState", "ManagerStatus", "Severity", "State", "Status")
-_STATE_STYLES = {
-    **dict.fromkeys(("alive", "leader", "ok", "reachable", "ready", "running"), "green"),
-    **dict.fromkeys(("drain", "pause", "pending", "stale", "suspect", "warning"), "yellow"),
-    **dict.fromkeys(
-        ("dead", "down", "error", "failed", "rejected", "stopped", "unreachable"), "red"
-    ),
-}
-"""Color of a state, keyed by its first word."""
-_REPLICAS = re.compile(r"(\d+)/(\d+)(?: \((?:max|\d+ ready\)).*)?")
-
-
-def print_table(fields: Sequence[str], lines: Sequence[Sequence[str]]) -> None:
-    """Print a table with a bold header and colored states.
-
-    Free-text columns wrap to fit the terminal. If that is not enough, the table keeps its full
-    width and the terminal wraps the lines, so that IDs and names can always be copied.
-
-    Args:
-        fields: Field name of each column, which selects its style.
-        lines: The header followed by the rows, each with one cell per field.
-    """
-    console = _console()
-    header, *rows = [[printable(cell) for cell in line] for line in lines]
-    widths = [max(map(cell_len, column)) for column in zip(header, *rows, strict=True)]
-    widths = _fit(fields, widths, console.width - _COLUMN_GAP * (len(fields) - 1))
-    table = Table(box=None, header_style="", padding=(0, _COLUMN_GAP, 0, 0), pad_edge=False)
-    for title, width in zip(header, widths, strict=True):
-        table.add_column(_text(title, "bold"), width=width, overflow="fold")
-    for row in rows:
-        table.add_row(*map(_text, row, map(_style, fields, row)))
-    console.width = sum(widths) + _COLUMN_GAP * len(widths)
-    with console.capture() as capture:
-        console.print(table)
-    # Trailing padding would wrap into blank lines on a narrow terminal.
-    console.file.writelines(f"{line.rstrip()}\n" for line in capture.get().splitlines())
-    console.file.flush()
-
-
-def _fit(fields: Sequence[str], widths: list[int], available: int) -> list[int]:
-    """Return column widths that fit `available` by narrowing free text, or else `widths`."""
-    fitted = list(widths)
-    for index, field in enumerate(fields):
-        if field in _WRAPPED_FIELDS and fitted[index] > _WRAPPED_WIDTH_MIN:
-            excess = max(sum(fitted) - available, 0)
-            fitted[index] = max(fitted[index] - excess, _WRAPPED_WIDTH_MIN)
-    return fitted if sum(fitted) <= available else widths
-
-
-def _style(field: str, cell: str) -> str:
-    if field == "Replicas" and (match := _REPLICAS.fullmatch(cell)):
-        return "green" if match[1] == match[2] else "yellow"
-    if field in _STATE_FIELDS:
-        return _STATE_STYLES.get(cell.partition(" ")[0].lower(), "")
-    return {"Error": "red", "Problem": "red"}.get(field, "")
 
 
 @contextmanager

@@ -1,6 +1,6 @@
 """Prints lists and objects as tables, JSON, templates or bare IDs.
 
-Piped output is plain text in Docker's format. On a terminal, `console` draws the default tables.
+Piped output is complete, and in Docker's format. On a terminal, the default tables fit its width.
 """
 
 from __future__ import annotations
@@ -22,11 +22,6 @@ from cluster.model.syntax.units import human_duration
 from cluster.terminal import template
 
 ID_LENGTH_SHORT = 12
-STYLED_ROWS_MAX = 60
-"""Maximum number of rows for which a table is printed with colors and styles.
-
-Longer tables are printed as plain text, because the `rich` library renders them slowly.
-"""
 _GAP = 3
 _LINE_CONTENT = re.compile(r"[^\n\t]+")
 
@@ -43,6 +38,8 @@ class Table:
     headers: Mapping[str, str]
     """Header of each default column, keyed by field name, in display order."""
     rows: Sequence[Row]
+    optional: Sequence[str] = ()
+    """The fields that a narrow terminal may omit, the least important first."""
 
 
 def with_problems(table: Table, objects: Sequence[JsonObject]) -> Table:
@@ -53,7 +50,7 @@ def with_problems(table: Table, objects: Sequence[JsonObject]) -> Table:
         more = f" (and {len(texts) - 1} more: see `hivewire doctor`)" if texts[1:] else ""
         rows.append({**row, "Problem": printable(texts[0] + more) if texts else ""})
     extra = {"Problem": "PROBLEM"} if any(row["Problem"] for row in rows) else {}
-    return Table({**table.headers, **extra}, rows)
+    return Table({**table.headers, **extra}, rows, table.optional)
 
 
 def is_terminal(*, err: bool = False) -> bool:
@@ -105,15 +102,7 @@ def show(table: Table, style: str, *, quiet: bool = False) -> None:
         for row in table.rows:
             echo(json.dumps(dict(row), ensure_ascii=False))
     elif style in ("", "table"):
-        columns = list(table.headers)
-        lines = [list(table.headers.values())]
-        lines += [[row.get(column, "") for column in columns] for row in table.rows]
-        if is_terminal() and len(table.rows) <= STYLED_ROWS_MAX:
-            from cluster.terminal.console import print_table  # noqa: PLC0415  (imports rich)
-
-            print_table(columns, lines)
-        else:
-            _print_aligned(lines)
+        _print_default(table)
     elif style.startswith("table "):
         columns = template.fields_of(style)
         lines = [[table.headers.get(column, column.upper()) for column in columns]]
@@ -137,6 +126,21 @@ def show_objects(objects: Sequence[JsonObject], style: str) -> None:
     else:
         for item in objects:
             echo(template.render(style, item.raw()))
+
+
+def _print_default(table: Table) -> None:
+    if not is_terminal():
+        rows = ([row.get(field, "") for field in table.headers] for row in table.rows)
+        _print_aligned([list(table.headers.values()), *rows])
+        return
+    from cluster.terminal.styled_table import print_table  # noqa: PLC0415  (slow import)
+    from cluster.terminal.table_layout import Column  # noqa: PLC0415
+
+    columns = [
+        Column(field, header, [printable(row.get(field, "")) for row in table.rows])
+        for field, header in table.headers.items()
+    ]
+    print_table(columns, table.optional)
 
 
 def _print_aligned(lines: Sequence[Sequence[str]]) -> None:

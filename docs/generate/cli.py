@@ -23,6 +23,9 @@ and the syntax of durations and sizes.
 As in Docker, a boolean option also takes a value, such as `--detach=false` or `-d=0`, and its last
 mention counts. Of a pair such as `--build` and `--no-build`, `=false` turns the first into the
 second, and the second into the default.
+
+Piped tables are complete. On a terminal that is too narrow, a table omits digests, IDs and other
+secondary columns, unless you pass `--no-trunc`, and continues a row on indented lines.
 """
 _DEFAULT_IN_HELP = re.compile(r"\s*\[default: (.*)\]$")
 

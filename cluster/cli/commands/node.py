@@ -37,12 +37,11 @@ def list_nodes(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: b
     An asterisk marks the current node. A PROBLEM column appears while a node has a problem, even
     if it is Ready.
     """
-    del no_trunc  # like Docker, never truncate node IDs
     daemon = client()
     nodes = daemon.get("/nodes", {"filters": parse_filters(filters)}).items()
     own_id = daemon.get("/info").text("Swarm.NodeID") if not quiet else ""
     nodes.sort(key=_hostname)
-    table = Table(_HEADERS, [_row(item, own_id) for item in nodes])
+    table = Table(_HEADERS, [_row(item, own_id) for item in nodes], () if no_trunc else ("ID",))
     show(with_problems(table, nodes), style, quiet=quiet)
 
 

@@ -44,7 +44,8 @@ def list_files(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: b
     found = client().get(_path(), {"filters": parse_filters(filters)}).items()
     hidden = {RELEASE_LABEL, LOCK_LABEL}
     found = [it for it in found if filters or hidden.isdisjoint(it.fields("Spec.Labels"))]
-    show(Table(_HEADERS, [_row(item, full=no_trunc) for item in found]), style, quiet=quiet)
+    rows = [_row(item, full=no_trunc) for item in found]
+    show(Table(_HEADERS, rows, () if no_trunc else ("ID",)), style, quiet=quiet)
 
 
 def _row(item: JsonObject, *, full: bool) -> dict[str, str]:

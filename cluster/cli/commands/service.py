@@ -78,7 +78,9 @@ def show_services(services: list[JsonObject], style: str, *, quiet: bool, full: 
         full: Do not truncate IDs, image references or hostname lists.
     """
     services.sort(key=lambda s: s.text("Spec.Name"))
-    table = Table(_HEADERS, [_row(s, full=full) for s in services])
+    table = Table(
+        _HEADERS, [_row(s, full=full) for s in services], () if full else ("ID", "Mode", "Image")
+    )
     show(with_problems(table, services), style, quiet=quiet)
 
 

@@ -189,7 +189,8 @@ def history(*, name: str, style: str) -> None:
     rows = [_release_row(it) for it in releases]
     if not rows:
         raise CliError(f"stack {name} has no releases: `hivewire stack deploy` records them")
-    show(Table({column: column.upper() for column in _RELEASE_COLUMNS}, rows), style)
+    headers = {column: column.upper() for column in _RELEASE_COLUMNS}
+    show(Table(headers, rows, optional=("Images",)), style)
     total = releases[-1].number("Number")
     if len(releases) < total and not style:
         echo(f"Note: only {len(releases)} of {total} releases are kept.", err=True)

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import re
 import sys
+from collections import Counter
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from cluster.cli.commands.image import show_pull
 from cluster.client.json_object import JsonObject
 from cluster.terminal.output import Bar, Table, echo, progress_display, show
+from cluster.terminal.table_layout import Column, lay_out
 
 STYLE = re.compile(r"\x1b\[[\d;]*m")
 HOSTILE = "[red]x[/bad] :smile: \x1b]0;title\x07\x9b2J"
 SHOWN = "[red]x[/bad] :smile:  ]0;title  2J"
 ID = "k" * 25
+FIELDS = ("Name", "Node", "Error", "Ports")
+WORDS = st.lists(st.text("ab-/", min_size=1, max_size=19), max_size=3).map(" ".join)
 TASKS = Table(
     {"ID": "ID", "CurrentState": "STATE", "Error": "ERROR"},
     [{"ID": ID, "CurrentState": "Running", "Error": "no suitable node " * 5 + "found"}],
@@ -84,3 +90,37 @@ def test_pull_draws_one_bar_per_layer() -> None:
     summary = show_pull(map(JsonObject, messages), lambda bars: frames.append(list(bars)))
     assert frames[-1] == [("abc", 2, 2, "Pull complete"), ("1.27", 0, 0, "2kB downloaded")]
     assert summary == ["Digest: sha256:abc"]
+
+
+def test_narrow_table_omits_digests_and_optional_columns_and_moves_the_rest_below(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    row = {"ID": ID, "Name": "web", "Image": "nginx@4e6f", "Node": "", "Text": "no node " * 4}
+    table = Table({it: it.upper() for it in row}, [row] * 100, optional=("ID", "Image"))
+    show(table, "")
+    assert f"{ID}   web    nginx@4e6f" in capsys.readouterr().out
+    use_terminal(monkeypatch)
+    expected = {
+        71: f"{ID} web nginx@4e6f no node no node no",
+        66: f"{ID} web nginx no node no node no",
+        40: "web nginx no node no node no node",
+        20: "web",
+    }
+    for width, first_row in expected.items():
+        monkeypatch.setenv("COLUMNS", str(width))
+        show(table, "")
+        lines = STYLE.sub("", capsys.readouterr().out).splitlines()
+        assert " ".join(lines[1].split()).startswith(first_row)
+    assert lines[2] == "    TEXT: no node no"
+
+
+@given(
+    st.lists(st.lists(WORDS, min_size=len(FIELDS), max_size=len(FIELDS)), min_size=1, max_size=3),
+    st.integers(60, 120),
+)
+def test_every_table_fits_and_keeps_each_word(rows: list[list[str]], width: int) -> None:
+    columns = [Column(it, it, [row[i] for row in rows]) for i, it in enumerate(FIELDS)]
+    pieces = [piece for line in lay_out(columns, (), width) for piece in line]
+    assert max(it.offset + len(it.text) for it in pieces) <= width
+    shown = Counter(word for it in pieces for word in it.text.split())
+    assert shown >= Counter(word for row in rows for cell in row for word in cell.split())

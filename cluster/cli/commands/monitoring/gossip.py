@@ -71,7 +71,7 @@ def tables(table: str, style: str) -> None:
     else:
         found = daemon.get(f"{_API}/tables").items()
         found.sort(key=lambda item: (item.text("ScopeName"), _owner(item)))
-        show(Table(_LOGS, [_log(item) for item in found]), style)
+        show(Table(_LOGS, [_log(item) for item in found], optional=("Version", "Size")), style)
 
 
 @gossip.command()

@@ -50,7 +50,7 @@ def stats(stack: str, style: str, *, no_stream: bool) -> None:
                 raise CliError(f"no running tasks found in stack: {stack}")
             if is_live:
                 click.clear()
-            show(Table(_HEADERS, rows), style)
+            show(Table(_HEADERS, rows, optional=("PIDs", "BlockIO", "Throttled")), style)
             if skipped := sum(task.get("is_skipped") is True for task in tasks):
                 click.echo(f"Tasks not measured: {skipped}. {_TOO_MANY_NODES}", err=True)
             if not is_live:

@@ -145,7 +145,12 @@ def detach(*, names: tuple[str, ...]) -> None:
 @format_option
 def attachments(*, style: str) -> None:
     """List guests: the cluster's on a manager, and the node's own on a worker."""
-    show(Table(_HEADERS, [_row(item) for item in client().get(_PATH).items()]), style)
+    show(
+        Table(
+            _HEADERS, [_row(item) for item in client().get(_PATH).items()], optional=("Gateway",)
+        ),
+        style,
+    )
 
 
 def _row(item: JsonObject) -> dict[str, str]:

@@ -42,7 +42,7 @@ def list_networks(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc
     """List networks."""
     networks = client().get("/networks", {"filters": parse_filters(filters)}).items()
     rows = [_row(item, full=no_trunc) for item in sorted(networks, key=lambda n: n.text("Name"))]
-    show(Table(_HEADERS, rows), style, quiet=quiet)
+    show(Table(_HEADERS, rows, () if no_trunc else ("ID", "Driver")), style, quiet=quiet)
 
 
 def _row(item: JsonObject, *, full: bool) -> dict[str, str]:

@@ -68,7 +68,8 @@ def show_tasks(
         is_history = name == previous and not quiet
         previous = name
         rows.append(_row(item, f"\\_ {name}" if is_history else name, nodes, full=full))
-    show(Table(_HEADERS, rows), style, quiet=quiet)
+    optional = () if full else ("ID", "Image", "DesiredState")
+    show(Table(_HEADERS, rows, optional), style, quiet=quiet)
     shown = {it.text("ServiceID") for it in tasks}
     note_deleted_tasks(it for it in listed if it.text("ID") in shown)
 
