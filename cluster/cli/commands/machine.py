@@ -255,7 +255,7 @@ def upgrade(
             members.verify_identity(daemon, remote, node)
         releases = members.other_releases(daemon, node)
         host.install(remote, package, _cache(), is_trusted=is_manager, other_releases=releases)
-        members.admit(daemon, remote, node, [], force=force)
+        members.admit(daemon, remote, node, [], force=force, is_upgrade=True)
         members.summarize(remote, members.inspect(daemon, node))
 
 

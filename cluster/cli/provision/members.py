@@ -115,11 +115,18 @@ def verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
 
 
 def admit(
-    daemon: Client, remote: RemoteShell, node: str, checked: Sequence[JsonObject], *, force: bool
+    daemon: Client,
+    remote: RemoteShell,
+    node: str,
+    checked: Sequence[JsonObject],
+    *,
+    force: bool,
+    is_upgrade: bool = False,
 ) -> None:
     """Check a member's connectivity and, if it is new, make it available for tasks.
 
-    Findings in `checked` have already been printed and are not repeated.
+    Findings in `checked` have already been printed and are not repeated. An upgrade prints only
+    those that are not ok.
     """
     wait(remote, lambda: unready(daemon, remote, node), WAIT_S)
     found = _check_links(daemon, remote)
@@ -131,6 +138,8 @@ def admit(
     is_new = labels.pop(UNCHECKED_LABEL, None) is not None
     printed = [finding.raw() for finding in checked]
     found = [finding for finding in found if finding.raw() not in printed]
+    if is_upgrade:
+        found = [finding for finding in found if finding.text("Severity") != "ok"]
     report(
         remote, found, "the node stays paused" if is_new else "the node failed a check", force=force
     )

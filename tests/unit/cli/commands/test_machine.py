@@ -101,6 +101,23 @@ async def test_machine_add_sets_labels_and_keeps_others(shell: Shell, claims: li
     assert shell.backend.snapshot().nodes[OWN].spec.labels == {"zone": "home", "disk": "ssd"}
 
 
+async def test_machine_upgrade_prints_only_findings_that_are_not_ok(
+    shell: Shell, claims: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    claims.append(OWN)
+    texts = {"ok": "1500 bytes pass", "warning": "the clock is off"}
+    findings = [
+        JsonObject({"Severity": severity, "Node": "w2", "Check": "path", "Text": text})
+        for severity, text in texts.items()
+    ]
+    monkeypatch.setattr("cluster.cli.provision.host.run_doctor", Mock(return_value=findings))
+    monkeypatch.setattr("cluster.cli.provision.host.is_unpackaged", Mock(return_value=False))
+    monkeypatch.setattr("cluster.cli.provision.host.install", Mock())
+    output = await shell.run("machine", "upgrade", "host")
+    assert texts["warning"] in output
+    assert texts["ok"] not in output
+
+
 async def test_machine_rm_removes_the_proven_node(shell: Shell, claims: list[str]) -> None:
     claims.append(OWN)
     await shell.run("machine", "rm", "host")
