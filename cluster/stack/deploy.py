@@ -8,8 +8,9 @@
 6. **Perform** the steps in stages, and wait for the services (`stages`, `progress`).
 7. **Record** the result as a release (`releases.recording`).
 8. **Wait** until a second node has each uploaded image (`images.build.wait_for_copies`).
+9. **Print** the release and the addresses of its services (`addresses`).
 
-Except in a dry run, steps 2 to 8 hold the stack's lock (`lock`). The last request deletes it.
+Except in a dry run, steps 2 to 9 hold the stack's lock (`lock`). The last request deletes it.
 
 Invariant: no service, network, secret or config is changed unless every step has passed the trial.
 
@@ -25,6 +26,7 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
+from cluster.stack.addresses import address_lines
 from cluster.stack.decision import decide
 from cluster.stack.images.build import StackBuild, images_to_keep, wait_for_copies
 from cluster.stack.images.selection import BuiltImages
@@ -37,7 +39,7 @@ from cluster.stack.plan import Plan, try_decision
 from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.checkout import confirm_commit, read_commit
 from cluster.stack.releases.history import History
-from cluster.stack.releases.recording import check_history, recording
+from cluster.stack.releases.recording import Record, check_history, recording
 from cluster.stack.report import StackMessages, compose_errors
 from cluster.terminal.output import echo
 
@@ -78,10 +80,12 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
             plan = _decide_and_try(daemon, inputs, observed, messages)
             history = History(daemon, stack.name)
 
-        with recording(history, plan, inputs, start):
+        with recording(history, plan, inputs, start) as record:
             _perform(plan, history, options)
         if not options.is_detached:
             wait_for_copies(daemon, stack.name, quiet=options.quiet)
+        if not options.quiet:
+            _print_summary(daemon, stack.name, record, is_detached=options.is_detached)
 
 
 def _check_has_services(stack: Stack, options: DeployOptions) -> None:
@@ -128,6 +132,18 @@ def _print_dry_run(plan: Plan, builds: StackBuild | None) -> None:
     build_lines = builds.lines() if builds else []
     echo("\n".join([*build_lines, *plan.lines(is_built=builds is None)]))
     plan.report.print_warnings(is_dry_run=True)
+
+
+def _print_summary(daemon: Client, stack: str, record: Record, *, is_detached: bool) -> None:
+    verb = "Submitted" if is_detached else "Deployed"
+    release = f"release {record.number} of {stack}" if record.number else stack
+    commit = f" (commit {record.commit})" if record.commit else ""
+    echo(f"{verb} {release}{commit}")
+    try:
+        for line in address_lines(daemon, record.services):
+            echo(line)
+    except CliError as error:  # the deployment has succeeded nonetheless
+        echo(f"warning: failed to list the addresses: {error.message}", err=True)
 
 
 def _perform(plan: Plan, history: History, options: DeployOptions) -> None:

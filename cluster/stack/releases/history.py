@@ -94,8 +94,11 @@ class History:
         is_rolled_back: bool,
         start: int = UNKNOWN_START,
         depends_on: DependsOn | None = None,
-    ) -> None:
-        """Store the stack's services as a new release. For the last two arguments, see `save`."""
+    ) -> int:
+        """Store the stack's services as a new release, and return its number.
+
+        For the last two arguments, see `save`.
+        """
         specs = self.state.specs
         content = {"Images": images, "User": user, "Commit": commit}
         data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
@@ -116,7 +119,7 @@ class History:
                 if error.status != HTTPStatus.CONFLICT:
                     raise
             else:
-                return
+                return number
         raise CliError(f"other configs have the names from {self.stack}.release.{first} on")
 
     def save(

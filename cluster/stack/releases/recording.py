@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import getpass
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
 from cluster.client.release import Result
 from cluster.client.specs import CONTAINER, image_of
 from cluster.model.syntax.text import short_image
@@ -62,8 +63,18 @@ def check_history(history: History, plan: Plan, start: int) -> None:
             )
 
 
+@dataclass(slots=True)
+class Record:
+    """The stack after a deployment. `recording` fills it in when its block ends."""
+
+    number: int = 0
+    """The release that the services run, or 0 if that is unknown."""
+    commit: str = ""
+    services: Mapping[str, JsonObject] = field(default_factory=dict[str, JsonObject])
+
+
 @contextmanager
-def recording(before: History, plan: Plan, inputs: Inputs, start: int) -> Generator[None]:
+def recording(before: History, plan: Plan, inputs: Inputs, start: int) -> Generator[Record]:
     """Record the result of the block, which performs `plan` and waits for it.
 
     Raises:
@@ -72,8 +83,9 @@ def recording(before: History, plan: Plan, inputs: Inputs, start: int) -> Genera
     """
     result = Result.INTERRUPTED
     is_rolled_back = False
+    record = Record()
     try:
-        yield
+        yield record
         result = Result.DETACHED if inputs.options.is_detached else Result.SUCCEEDED
     except CliError as error:
         result = Result.FAILED
@@ -86,21 +98,32 @@ def recording(before: History, plan: Plan, inputs: Inputs, start: int) -> Genera
         raise CliError(summary) from None
     finally:
         try:
-            _record(before, plan, inputs, start, result, is_rolled_back=is_rolled_back)
+            _record(
+                record, before, plan, inputs, start, result=result, is_rolled_back=is_rolled_back
+            )
         except CliError as error:
             echo(f"warning: failed to record the release: {error.message}", err=True)
 
 
 def _record(
-    before: History, plan: Plan, inputs: Inputs, start: int, result: Result, *, is_rolled_back: bool
+    record: Record,
+    before: History,
+    plan: Plan,
+    inputs: Inputs,
+    start: int,
+    *,
+    result: Result,
+    is_rolled_back: bool,
 ) -> None:
     """Add a release or, if the deployment has changed nothing, update the last one."""
     after = History(before.daemon, before.stack)
+    record.services = after.services
     images = sorted({plan.images[str(it["Name"])].reference for it in inputs.stack.services})
     last = before.releases[-1] if before.releases else None
     depends_on = inputs.stack.dependencies
     if plan.has_changes() or last is None:
-        after.add(
+        record.commit = inputs.commit
+        record.number = after.add(
             result,
             images,
             _user(),
@@ -115,6 +138,9 @@ def _record(
         if result is Result.SUCCEEDED and last is before.current and last.images == images:
             last = replace(last, result=result)  # its services have recovered
         before.save(last, start, depends_on)
+        if after.current:
+            record.number = after.current.number
+            record.commit = after.current.commit
     after.prune()
 
 

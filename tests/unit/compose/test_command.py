@@ -70,11 +70,17 @@ async def test_deploy_prints_and_applies_changes(shell: Shell, here: Path) -> No
 
     assert "myshop_web               2/2  running" in await shell.run("stack", "deploy")
     again = await shell.run("stack", "deploy", "--detach")
-    assert [line.split()[0] for line in again.splitlines()] == ["unchanged"] * 4
+    assert [line.split()[0] for line in again.splitlines()[:4]] == ["unchanged"] * 4
+    (node,) = shell.backend.snapshot().nodes.values()
+    assert again.splitlines()[4:] == [
+        "Submitted release 1 of myshop",
+        f"  myshop_old             {node.address}:81 (or any other node)",
+        f"  myshop_web             {node.address}:80 (or any other node)",
+    ]
 
     (here / "compose.yaml").write_text(SECOND)
     changed = await shell.run("stack", "deploy", "--detach", "--prune")
-    assert changed.splitlines() == [
+    assert changed.splitlines()[:8] == [
         "- remove    service myshop_old",
         "  unchanged network myshop_front",
         "~ update    service myshop_web",
@@ -82,6 +88,7 @@ async def test_deploy_prints_and_applies_changes(shell: Shell, here: Path) -> No
         "      Args: - 1",
         "      Args: + 2",
         "+ create    service myshop_new",
+        "Submitted release 2 of myshop",
     ]
     assert await shell.run("stack", "ls", "--format", "{{.Name}} {{.Services}}") == "myshop 2\n"
     names = await shell.run("stack", "services", "myshop", "--format", "{{.Name}}")
@@ -258,7 +265,8 @@ networks: {host: {external: true}}
 """)
     await shell.run("stack", "deploy", "--detach")
     again = await shell.run("stack", "deploy", "--detach")
-    assert [line.split()[0] for line in again.splitlines()] == ["unchanged"] * 3
+    words = [line.split()[0] for line in again.splitlines()]
+    assert words == [*["unchanged"] * 3, "Submitted", "myshop_web"]
 
 
 async def test_env_file_sets_the_stack_name_and_the_profiles(shell: Shell, here: Path) -> None:

@@ -85,7 +85,9 @@ async def assert_deploys(shell: Shell) -> None:
 
     scaled = "deploy: {replicas: 2}"
     write(guarded, f"{plain}, networks: [default, n]", f"{scaled}, configs: [c]", rest=rest % "two")
-    assert (await shell.run(*DEPLOY)).splitlines() == [
+    output = await shell.run(*DEPLOY)
+    plan = output.removesuffix("Submitted release 2 of x\n")  # COMPAT(0.5): its client omits this
+    assert plan.splitlines() == [
         "  unchanged network x_default",
         "+ create    network x_n",
         "~ update    config  x_c",
