@@ -41,14 +41,16 @@ def browse(site: Site, address: str) -> str:
 @pytest.mark.parametrize("site", [2], indirect=True)
 def test_tutorial_works_from_source_code_to_https(site: Site) -> None:
     manager, entry = site.lab["m1"], site.lab["w2"].address
+    env = site.env | {"HIVEWIRE_CONTEXT": "", "XDG_CONFIG_HOME": ""}  # the reader's default context
     with (
         running_pebble_at(GATEWAY, entry, site.directory) as pebble,
-        walkthrough(CHECKOUT / "docs/tutorial-deploy.md", CHECKOUT, site.env) as reader,
+        walkthrough(CHECKOUT / "docs/tutorial-deploy.md", CHECKOUT, env) as reader,
     ):
         hosts = f"cat /etc/hosts; echo {entry} {DOMAIN}"  # the leader waits for the DNS record
         manager.run(f"({hosts}) >/run/hosts; mount --bind /run/hosts /etc/hosts")
         acme = f"--acme-directory {pebble.directory} --acme-ca {pebble.certificate}"
-        site.run(f"hivewire -H {HOST} swarm update --acme-agree {acme}")
+        site.run(f"hivewire context create node1 {HOST}")
+        site.run(f"hivewire swarm update --acme-agree {acme}")
         (site.directory / "root.pem").write_text(pebble.root())
         reader.configure_curl(
             f"cacert = {site.directory}/root.pem", f"connect-to = {DOMAIN}::{entry}:"
@@ -56,11 +58,10 @@ def test_tutorial_works_from_source_code_to_https(site: Site) -> None:
 
         reader.run("cp -r")
         logins = site.logins()
-        reader.run(f"hivewire -H {HOST} stack deploy shop\n")
+        reader.run("hivewire stack deploy\n")
         assert site.logins() == logins + 1
         holders = [node for node in site.lab.nodes if "shop_api" in node.hivewire("image ls")]
         assert len(holders) >= 2
-        reader.run("export")
 
         assert "HTTP/2" in wait_until("the shop responds", reader.poll("curl"))
         page = browse(site, entry)
@@ -78,5 +79,5 @@ def test_tutorial_works_from_source_code_to_https(site: Site) -> None:
 
         reader.run("/missing")
         assert '"price": 8' in reader.run("curl")
-        reader.run("docker stack services")
+        reader.run(f"docker -H {HOST} stack services")
         reader.run("stack rm")
