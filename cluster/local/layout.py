@@ -272,6 +272,17 @@ def load(directory: Path) -> Layout:
     )
 
 
+def host_addresses(url: str) -> dict[str, str]:
+    """Return each node's `host_address` by its `address`, if `url` selects a local cluster."""
+    if not url.startswith("unix://"):
+        return {}
+    try:
+        layout = load(Path(url.removeprefix("unix://")).parent.parent)
+    except InvalidArgumentError:
+        return {}
+    return {node.address: node.host_address for node in layout.nodes}
+
+
 def check_version(directory: Path) -> None:
     """Check that the local cluster in `directory`, if there is one, has this release's format.
 

@@ -10,13 +10,19 @@ from cluster.model.syntax.host_port import host_port
 from cluster.terminal.hostnames import format_hostnames
 
 
-def address_lines(daemon: Client, services: Mapping[str, JsonObject]) -> list[str]:
-    """Return a line for each HTTPS URL and published port of the services, given by name."""
+def address_lines(
+    daemon: Client, services: Mapping[str, JsonObject], host_addresses: Mapping[str, str]
+) -> list[str]:
+    """Return a line for each HTTPS URL and published port of the services, given by name.
+
+    `host_addresses` replaces the addresses of nodes (`DeployOptions.host_addresses`).
+    """
     has_ports = any(map(_ports, services.values()))
     nodes = daemon.get("/nodes").items() if has_ports else []
     ready = [it for it in nodes if it.text("Status.State") == "ready"]
     ready.sort(key=lambda it: (it.text("Spec.Role"), it.text("CreatedAt")))  # managers first
-    hosts = {it.text("ID"): it.text("Status.Addr") for it in ready}
+    advertised = {it.text("ID"): it.text("Status.Addr") for it in ready}
+    hosts = {node: host_addresses.get(it, it) for node, it in advertised.items()}
     return [
         f"  {name:22} {address}"
         for name, service in sorted(services.items())

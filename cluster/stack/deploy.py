@@ -85,7 +85,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
         if not options.is_detached:
             wait_for_copies(daemon, stack.name, quiet=options.quiet)
         if not options.quiet:
-            _print_summary(daemon, stack.name, record, is_detached=options.is_detached)
+            _print_summary(daemon, stack.name, record, options)
 
 
 def _check_has_services(stack: Stack, options: DeployOptions) -> None:
@@ -134,13 +134,13 @@ def _print_dry_run(plan: Plan, builds: StackBuild | None) -> None:
     plan.report.print_warnings(is_dry_run=True)
 
 
-def _print_summary(daemon: Client, stack: str, record: Record, *, is_detached: bool) -> None:
-    verb = "Submitted" if is_detached else "Deployed"
+def _print_summary(daemon: Client, stack: str, record: Record, options: DeployOptions) -> None:
+    verb = "Submitted" if options.is_detached else "Deployed"
     release = f"release {record.number} of {stack}" if record.number else stack
     commit = f" (commit {record.commit})" if record.commit else ""
     echo(f"{verb} {release}{commit}")
     try:
-        for line in address_lines(daemon, record.services):
+        for line in address_lines(daemon, record.services, options.host_addresses):
             echo(line)
     except CliError as error:  # the deployment has succeeded nonetheless
         echo(f"warning: failed to list the addresses: {error.message}", err=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from cluster.compose.project import Project
@@ -31,6 +31,8 @@ class DeployOptions:
     """Whether to send the user's registry credentials."""
     is_detached: bool
     quiet: bool
+    host_addresses: Mapping[str, str]
+    """For a local cluster, the address at which this host reaches each node's address."""
 
 
 @dataclass(frozen=True, slots=True)

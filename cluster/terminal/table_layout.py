@@ -56,15 +56,15 @@ def lay_out(columns: Sequence[Column], optional: Sequence[str], width: int) -> l
         optional: The fields that may be omitted, the least important first.
         width: The terminal's width. If even the first column is wider, nothing is changed.
     """
-    kept = list(columns)
-    for kept in _reductions(list(columns), optional):
-        if _narrowest(kept) <= width:
-            break
+    *_, essential = _reductions(list(columns), optional)
     below: list[Column] = []
-    while _narrowest(kept) > width:
-        below.insert(0, kept.pop())
-    if not kept:
+    while _narrowest(essential) > width:
+        below.insert(0, essential.pop())
+    if not essential:
         return lay_out(columns, (), sum(_full_width(it) + GAP for it in columns))
+    # The columns that moved below may have made room for optional ones.
+    candidates = _reductions([it for it in columns if it not in below], optional)
+    kept = next(it for it in candidates if _narrowest(it) <= width)
     widths = _widths(kept, width)
     lines = list(_row(kept, [it.header for it in kept], widths))
     for index in range(len(kept[0].cells)):

@@ -148,6 +148,7 @@ def deploy(
     # A dry run connects later, so that it reports errors in the files even without a daemon.
     if not dry_run:
         _connect_while_importing("cluster.stack.deploy")
+    from cluster.local.layout import host_addresses  # noqa: PLC0415
     from cluster.stack.deploy import deploy_stack  # noqa: PLC0415
     from cluster.stack.images.requests import ResolveMode  # noqa: PLC0415
     from cluster.stack.inputs import DeployOptions  # noqa: PLC0415
@@ -165,6 +166,7 @@ def deploy(
         has_login=with_registry_auth,
         is_detached=detach,
         quiet=quiet,
+        host_addresses=host_addresses(client().host),
     )
     deploy_stack(client(), options)
 

@@ -85,7 +85,8 @@ def received(shell: Shell, line: str) -> set[object]:
 
 
 def completions(host: Path, line: str) -> list[str]:
-    *words, start = ["-H", f"unix://{host}", *line.split(" ")]
+    words = ["-H", f"unix://{host}", *line.split(" ")]
+    start = words.pop()
     found = ShellComplete(main, {}, "hivewire", "_HIVEWIRE_COMPLETE").get_completions(words, start)
     return [it.value for it in found]
 

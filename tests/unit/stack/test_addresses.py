@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from unittest.mock import Mock
 
 from cluster.client.json_object import JsonObject
+from cluster.local.layout import Layout, host_addresses, save
 from cluster.stack.addresses import address_lines
 
 
@@ -37,7 +39,8 @@ def test_each_hostname_and_port_is_listed_with_an_address_that_serves_it() -> No
     def get(path: str, _query: object = None) -> JsonObject:
         return JsonObject(responses[path])
 
-    lines = address_lines(Mock(get=get), {name: JsonObject(it) for name, it in services.items()})
+    objects = {name: JsonObject(it) for name, it in services.items()}
+    lines = address_lines(Mock(get=get), objects, {})
     assert [" ".join(it.split()) for it in lines] == [
         "db 127.0.0.1:5432",
         "dns 10.0.0.2:53/udp (or any other node)",
@@ -45,3 +48,14 @@ def test_each_hostname_and_port_is_listed_with_an_address_that_serves_it() -> No
         "web https://a.example",
         "web https://b.example/api",
     ]
+
+
+def test_local_cluster_is_listed_with_the_addresses_that_its_host_reaches(tmp_path: Path) -> None:
+    layout = Layout(tmp_path, managers=1, workers=0, host_network=3)
+    save(layout)
+    (manager,) = layout.nodes
+    nodes = JsonObject([node("m1", "manager", "ready", manager.address)])
+    services = {"web": JsonObject({"Endpoint": {"Ports": [port(80)]}})}
+    translated = host_addresses(f"unix://{layout.socket(manager)}")
+    (line,) = address_lines(Mock(get=Mock(return_value=nodes)), services, translated)
+    assert line.split()[1] == "127.0.3.101:80"
