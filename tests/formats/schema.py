@@ -74,6 +74,7 @@ MOVED = {
     "cluster.model.health": "cluster.model.faults",
     "cluster.model.https": "cluster.model.https.settings",
     "cluster.model.labels.HTTPS_LABEL": "cluster.model.label_names.HTTPS_LABEL",
+    "cluster.model.labels.JOB_OF_LABEL": "cluster.model.label_names.JOB_OF_LABEL",
     "cluster.model.labels.SCHEDULE_LABEL": "cluster.model.label_names.SCHEDULE_LABEL",
     "cluster.model.labels.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
     "cluster.model.release": "cluster.model.stack.release",
