@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from http import HTTPStatus
 
@@ -10,6 +11,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.ids import ID_LENGTH
 from cluster.model.label_names import CONTAINER_NAME_LABEL
+from cluster.terminal.progress import node_states
 from cluster.terminal.service_status import slot_of
 
 SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
@@ -18,7 +20,7 @@ SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
 def container_path(daemon: Client, name: str) -> str:
     """Return the API path (`/containers/ID`) of a service, slot, task or container.
 
-    A service resolves to its first running replica.
+    A service resolves to its first running replica on an available node.
 
     Raises:
         CliError: If `name` is unknown or its task is not running.
@@ -52,7 +54,8 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     """Return the task that a name refers to, or None if there is no such service or task.
 
     `name` is a service name, a replica such as `web.2`, or a task ID. If several tasks match,
-    running tasks are preferred, then the lowest replica number, then the newest task.
+    running tasks on available nodes are preferred, then other running tasks, then the lowest
+    replica number, then the newest task.
 
     Raises:
         CliError: If the service exists but has no matching task.
@@ -68,7 +71,8 @@ def find_task(daemon: Client, name: str) -> JsonObject | None:
     tasks = [it for it in tasks if slot in ("", slot_of(found, it))]
     if not tasks:
         raise CliError(f"no task found for {name}: see `hivewire service ps {service}`")
-    return max(tasks, key=_rank)
+    nodes = node_states(daemon)
+    return max(tasks, key=lambda task: _rank(task, nodes))
 
 
 def split_slot(name: str) -> tuple[str, str]:
@@ -84,11 +88,13 @@ def _is_container_name(daemon: Client, name: str) -> bool:
     return bool(daemon.get("/services", query).items())
 
 
-def _rank(task: JsonObject) -> tuple[bool, bool, bool, int, str]:
+def _rank(task: JsonObject, nodes: Mapping[str, str]) -> tuple[bool, bool, bool, bool, int, str]:
+    # A task on a lost node keeps its last known state, and a bound one does so indefinitely.
+    is_reachable = has_process(task) and nodes.get(task.text("NodeID")) == "ready"
     runs = task.text("Status.State") == "running"
     has_run = task.text("Status.State") in ("starting", "running", "failed", "complete", "shutdown")
     stays = runs and task.text("DesiredState") == "running"
-    return stays, runs, has_run, -task.number("Slot"), task.text("CreatedAt")
+    return is_reachable, stays, runs, has_run, -task.number("Slot"), task.text("CreatedAt")
 
 
 def _path(daemon: Client, container: str) -> str:

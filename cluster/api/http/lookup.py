@@ -10,7 +10,7 @@ from cluster.model.errors import ForbiddenError, InvalidArgumentError, NotFoundE
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.model.network import Network
-from cluster.model.node import Node
+from cluster.model.node import Node, NodeState
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.syntax.text import printable
@@ -90,7 +90,8 @@ def find_task(snapshot: Snapshot, text: str) -> Task:
 def find_by_container_name(snapshot: Snapshot, name: str) -> Task | None:
     """Return the running task of the service with this `container_name`, or None if none has it.
 
-    Of several replicas, the first is chosen. If a replica was replaced, its newest task is.
+    Of several replicas, the first on an available node is chosen. If a replica was replaced, its
+    newest task is.
 
     Raises:
         NotFoundError: If that service has no running task.
@@ -113,6 +114,8 @@ def find_by_container_name(snapshot: Snapshot, name: str) -> Task | None:
     running = [task for task in tasks if has_process(task.status)]
     if not running:  # otherwise, a name such as `db` could match the ID of another container
         raise NotFoundError(f"No such container: {name}: {services[0].spec.name} is not running")
+    available = {node.id for node in snapshot.nodes.values() if node.state is NodeState.READY}
+    running = [task for task in running if task.node in available] or running
     return max(running, key=lambda task: (-task.slot, task.status.state, task.meta.created_at))
 
 
