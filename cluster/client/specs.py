@@ -22,6 +22,11 @@ def bound_service(binding: JsonObject) -> str:
     return binding.text("Owner").rpartition(".")[0]
 
 
+def release_command(binding: JsonObject) -> str:
+    """Return the command that gives up a bound volume, whose name other nodes may also have."""
+    return f"hivewire volume release {binding.text('Name')} --node {binding.text('NodeID')}"
+
+
 def is_job_spec(spec: JsonObject) -> bool:
     """Return whether a spec is that of a replicated or global job."""
     return not {"ReplicatedJob", "GlobalJob"}.isdisjoint(spec.fields("Mode"))

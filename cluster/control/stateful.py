@@ -527,8 +527,8 @@ class StatefulPlacement:
         if node is None:
             return (
                 f"{text}{binding.node_name}, which was removed: run `hivewire volume restore "
-                f"{binding.volume} --node NODE <FILE`, or `hivewire volume release "
-                f"{binding.volume}` to start with an empty volume"
+                f"{binding.volume} --node NODE --from {binding.node} <FILE`, or `hivewire volume "
+                f"release {binding.volume} --node {binding.node}` to start with an empty volume"
             )
         text += node_name(node)
         if node.state is not NodeState.READY:

@@ -64,9 +64,9 @@ REMEDIES: Mapping[str, str] = {
     Reason.RESOURCES: "Lower the reservations (deploy.resources.reservations), or add a node",
     Reason.VOLUME: (
         "Bring back or activate the volume's node, and check that it meets the service's "
-        "constraints. If it is lost, remove it with `hivewire node rm --force NODE`. Then run "
-        "`hivewire volume restore VOLUME --node NODE <FILE` with an export, or `hivewire volume "
-        "release VOLUME` to start with an empty volume"
+        "constraints. If it is lost, remove it with `hivewire node rm --force LOST`. Then run "
+        "`hivewire volume restore VOLUME --node NODE --from LOST <FILE` with an export, or "
+        "`hivewire volume release VOLUME --node LOST` to start with an empty volume"
     ),
     Reason.NO_NODE: (
         "Add or activate a suitable node, or relax the service's constraints and reservations"

@@ -99,8 +99,9 @@ def _bind(
             warnings.append(
                 f"the volume {volume} exists on {', '.join(sorted(map(node_name, holders)))}, but "
                 "a task on another node gets an empty one. If the service uses the wrong copy, "
-                f"remove the service, give up that copy with `hivewire volume release {volume}`, "
-                "and create the service with a constraint for the right node, which must be active"
+                "remove the service, give up that copy with "
+                f"`hivewire volume release {volume} --node NODE`, and create the service with a "
+                "constraint for the right node, which must be active"
             )
     return bindings, warnings
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from cluster.client.json_object import JsonObject
-from cluster.client.specs import bound_service
+from cluster.client.specs import bound_service, release_command
 from cluster.compose.fields import MOUNTS
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
@@ -133,7 +133,7 @@ def _lost_with_their_nodes(
     for binding in bindings:
         name = binding.text("Name")
         if binding.text("NodeState") == "removed" and name not in existing:
-            remedy = f"To give up its data, run `hivewire volume release {name}`"
+            remedy = f"To give up its data, run `{release_command(binding)}`"
             yield name, f"it is bound to node {binding.text('Node')}, which was removed. {remedy}"
 
 

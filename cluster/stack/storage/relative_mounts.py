@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 
 from cluster.client.json_object import JsonObject
-from cluster.client.specs import bound_service
+from cluster.client.specs import bound_service, release_command
 from cluster.compose.build import read_build
 from cluster.compose.fields import Json, non_empty
 from cluster.compose.file_modes import FileModes, apply_file_modes
@@ -333,7 +333,7 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
         if name not in mounted and (owner == service or (owner in renamed and "/" in name)):
             raise use.error(
                 f"{owner} has data in {name} on node {binding.text('Node')}. Mount that instead "
-                f"or, to give it up, stop the service and run `hivewire volume release {name}`"
+                f"or, to give it up, stop the service and run `{release_command(binding)}`"
             )
     for mount in _deployed_task(use, deployed).items("ContainerSpec.Mounts"):
         outer = posixpath.normpath(mount.text("Target"))

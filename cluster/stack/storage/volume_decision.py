@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.client.json_object import JsonObject
-from cluster.client.specs import bound_service
+from cluster.client.specs import bound_service, release_command
 from cluster.compose.fields import Json, service_name
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
@@ -231,7 +231,7 @@ class VolumeDecider:
                 raise service.definition.error(
                     f"{service.name} has data in {name} on node {binding.text('Node')}, which does "
                     "not respond. Start the node, list the data's path in `volumes` or, to start "
-                    f"without it, run `hivewire volume release {name}`"
+                    f"without it, run `{release_command(binding)}`"
                 )
         return service
 

@@ -257,3 +257,17 @@ def test_node_of_a_volume_is_made_suitable_or_given_up(world: World) -> None:
     with remedied(m1, "volume-unavailable", "volume release") as remedy:
         remedy.run(m1, "volume release", stdin="y\n")
     assert [task.node for task in m1.wait_running("app", 1)] == ["m1"]
+
+
+@simulated
+def test_lost_volume_is_given_up_if_other_replicas_have_the_same_name(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=2)
+    m1, w1, _ = cluster.nodes
+    options = "--replicas 2 --replicas-max-per-node 1 --mount src=data,dst=/data"
+    with cluster.scheduling_only_on("w1", "w2"):
+        m1.hivewire(f"service create --name app {options} nginx")
+    w1.power_off()
+    m1.hivewire("node rm --force w1")
+    with remedied(m1, "volume-unavailable", "which was removed") as remedy:
+        remedy.run(m1, "volume release", stdin="y\n")
+    assert {task.node for task in m1.wait_running("app", 2)} == {"m1", "w2"}
