@@ -75,6 +75,11 @@ RELEASE_SUITES = {
         "setup-tutorial setup-fresh",
         f"{_PYTEST} tests/system/machines/test_life_cycle.py --capture no",
     ),
+    "patroni": Suite(
+        "The tutorial about PostgreSQL under Patroni, with faults under load (root)",
+        "setup-tutorial setup-fresh",
+        f"{_PYTEST} tests/system/patroni {_SHOW_LOGS}",
+    ),
     "sites": Suite(
         "Cloud, rented and home hosts in one cluster, and its tutorial (root)",
         "setup-applications",

@@ -24,6 +24,7 @@ REQUIRED_SUITES = {
     "test-injected-faults": ("cluster/control/problems.py", "cluster/node/doctor"),
     "test-life-cycle": ("docs/tutorial-life-cycle.md",),
     "test-machines-all": ("cluster/cli/provision", "deploy/ansible", "deploy/cloud-init.yaml"),
+    "test-patroni": ("deploy/examples/patroni", "docs/tutorial-postgres.md"),
     "test-pythons": ("deploy/requirements*", "pyproject.toml"),
     "test-real-scenarios": ("tests/simulation/simulator/system",),
     "test-release-files": ("deploy/package", "deploy/release/build", "deploy/release/sbom.py"),

@@ -33,12 +33,14 @@ class Image:
         packages: Debian packages, in addition to the essential ones and curl.
         config: The `config` object of the OCI image configuration.
         script: Shell commands that run inside the image after the packages are installed.
+        suite: Debian's release. It is not part of the cache key, so give another one a new name.
     """
 
     name: str
     packages: tuple[str, ...]
     config: Mapping[str, object]
     script: str = ""
+    suite: str = "bookworm"
 
     def build(self) -> PackedImage:
         """Return the image. The first call on a host downloads its packages."""
@@ -65,7 +67,7 @@ class Image:
             "unshare", "--mount", "mmdebstrap", "--quiet", "--variant=essential",
             "--dpkgopt=force-unsafe-io", f"--include=curl,{','.join(self.packages)}",
             '--customize-hook=chroot "$1" sh -ec "$SCRIPT"', "--skip=output/dev",
-            "bookworm", "-", "http://deb.debian.org/debian",
+            self.suite, "-", "http://deb.debian.org/debian",
         ]  # fmt: skip
         env = {**os.environ, "SCRIPT": f"{self.script}\nrm -rf {_UNUSED_FILES}"}
         return subprocess.run(command, env=env, stdout=subprocess.PIPE, check=True).stdout

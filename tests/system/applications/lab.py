@@ -101,7 +101,7 @@ class Node(Host):
         self._machine: subprocess.Popen[bytes] | None = None
         self._daemon: subprocess.Popen[bytes] | None = None
         run("truncate", "--size", str(disk_bytes), self.disk)
-        run("mkfs.ext4", "-q", "-m0", "-E", "lazy_journal_init", self.disk)
+        self.erase_disk()
 
     @property
     def pid(self) -> int:
@@ -248,6 +248,10 @@ class Node(Host):
         """Shut down gracefully, and boot again."""
         self.shut_down()
         self.power_on()
+
+    def erase_disk(self) -> None:
+        """Give this powered-off node an empty file system."""
+        run("mkfs.ext4", "-q", "-F", "-m0", "-E", "lazy_journal_init", self.disk)
 
     def copy_from(self, source: Node) -> None:
         """Replace this powered-off node's disk with a snapshot of another's, which may be on."""

@@ -1,0 +1,1 @@
+"""Follows the tutorial about PostgreSQL under Patroni; run by `make test-patroni`."""
