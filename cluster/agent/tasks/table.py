@@ -139,7 +139,7 @@ class TaskTable:
 
     def readiness(self) -> dict[TaskId, Readiness]:
         """Return the readiness of the tasks whose service has `hivewire.ready`."""
-        return {it.task.id: it.readiness for it in self.local_tasks() if it.readiness}
+        return {key: it.local.readiness for key, it in self.runners.items() if it.local.readiness}
 
     def ready_counts(self) -> dict[str, int]:
         """Return the number of ready replicas of each service with `hivewire.ready`, by name."""
@@ -152,10 +152,11 @@ class TaskTable:
 
     def pass_on_ready_commands(self) -> None:
         """Give each runner its service's command. The tasks of a removed service keep theirs."""
+        services = {} if self._received is None else self._received.services
         for runner in self.runners.values():
-            service = self.service_of(runner.local.task)
-            if service is not None and isinstance(runner, TaskRunner):
-                runner.ready.set_command(service.settings.ready_command)
+            key = runner.local.task.service
+            if key in services and isinstance(runner, TaskRunner):
+                runner.ready.set_command(services[key].settings.ready_command)
 
     def open_ports(self) -> OpenPorts:
         """Return the open ports of the healthy tasks whose phase does not tell them."""

@@ -119,9 +119,9 @@ def test_fields_of_a_later_version_are_ignored() -> None:
     later = msgspec.msgpack.encode([*body, {"new": 1}])
     assert decode_body_untrusted(later, Phase.SERVING) == complete
     fields = msgspec.msgpack.decode(signed(B, record(1)))
-    assert decode_untrusted(msgspec.msgpack.encode([*fields, False, b"", 7])) == decode_untrusted(
-        GOLDEN
-    )
+    assert decode_untrusted(
+        msgspec.msgpack.encode([*fields, False, b"", 0, 7])
+    ) == decode_untrusted(GOLDEN)
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ OTHERS: dict[str, object] = {
     "traffic": TrafficSettings(Balance.LOCAL),
     "access": Access(sources=("192.0.2.0/24",)),
 }
-SET_BY_THE_NODE = ("phase", "serves_ipv6", "open_ports")
+SET_BY_THE_NODE = ("phase", "serves_ipv6", "open_ports", "readiness")
 TRUE = SIGNER.allocate(A, "net1", "t1", encode_body(RECORD))
 
 
