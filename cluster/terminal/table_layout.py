@@ -76,7 +76,7 @@ def lay_out(columns: Sequence[Column], optional: Sequence[str], width: int) -> l
 
 def _reductions(columns: list[Column], optional: Sequence[str]) -> Iterator[list[Column]]:
     yield columns
-    columns = [it for it in columns if any(it.cells) or not it.cells]
+    columns = [it for it in columns if any(it.cells)] or columns
     yield columns
     columns = [_without_digests(it) if it.field in optional else it for it in columns]
     yield columns

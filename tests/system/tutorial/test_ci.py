@@ -56,7 +56,7 @@ def test_job_deploys_reports_a_failure_and_is_revoked(site: Site, tmp_path: Path
         key = (site.directory / "ci-key.txt").read_text()
         runner = replace(site, directory=tmp_path, env=site.env | {"HIVEWIRE_KEY": key})
         logins = site.logins()
-        script = "rm -rf job; git clone -q project job; cd job; [ ! -e password ]; sh deploy.sh"
+        script = "rm -rf job; git clone -q project job; cd job; [ ! -e password ]; sh ci.sh"
         output = runner.run(script, status=status)
         assert site.logins() == logins
         return output

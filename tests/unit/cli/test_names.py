@@ -184,7 +184,7 @@ async def test_local_containers_provide_the_names_without_a_leader(
         if path == "/services":
             raise ApiError(503, "no leader")
         labels = {"com.docker.swarm.service.name": "shop_web", STACK_LABEL: "shop"}
-        return JsonObject([{"Labels": labels}, {"Labels": {}}])
+        return JsonObject([{"Labels": labels}, {"Id": "standalone"}])
 
     monkeypatch.setattr(Client, "get", get)
     assert "shop_web" in received(shop, "exec web true")

@@ -106,6 +106,7 @@ def test_narrow_table_omits_digests_and_optional_columns_and_moves_the_rest_belo
         40: "web nginx no node no node no node",
         20: "web",
     }
+    lines: list[str] = []
     for width, first_row in expected.items():
         monkeypatch.setenv("COLUMNS", str(width))
         show(table, "")
