@@ -20,7 +20,7 @@ from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT
 from dataplane.state import desired_state
 from tests.netns.commands import shell
-from tests.netns.forwarding_site import NODE, QUIET_S, TASK, WEB, listening, site
+from tests.netns.forwarding_site import NODE, QUIET_S, REMOTE_TASK, TASK, WEB, listening, site
 from tests.netns.lab import Lab
 from tests.netns.packets import PORT, datagram, encapsulate, send, send_raw
 from tests.netns.world import CLIENT, VNI, World, underlay
@@ -58,6 +58,19 @@ async def test_invalid_datagram_cannot_reach_the_node_without_the_firewall(site:
 
         for source in (TASK.gateway_address, underlay(CLIENT)):
             send_raw(site.sandbox(TASK), padded_datagram(source, b"unseen"), NODE)
+        assert is_silent(server)
+
+
+async def test_invalid_datagram_from_the_lan_cannot_pass_for_a_tasks(site: Lab) -> None:
+    """The check for forged gateway addresses is in a NAT chain, which never sees such a packet."""
+    node = site.nodes[1]
+    await node.apply(PLAN)
+    with listening(node.namespace, socket.SOCK_DGRAM, PORT) as server:
+        send_raw(site.client, padded_datagram(underlay(CLIENT), b"honest"), NODE)
+        assert server.recv(100) == b"honest"
+
+        for task in (TASK, REMOTE_TASK):
+            send_raw(site.client, padded_datagram(task.gateway_address, b"forged"), NODE)
         assert is_silent(server)
 
 

@@ -385,6 +385,7 @@ def _quoted(interface: str) -> str:
 
 def _input_new(base: Base, family: Family) -> list[str]:
     subnet = own_subnet(base, family)
+    pool = family.pooled_subnet(base.pool)
     unserved = "meta l4proto . th dport @rejected fib daddr type local"
     return [
         f"iifname {TUNNEL} {family.icmp} type echo-request accept",  # path MTU probes
@@ -393,6 +394,8 @@ def _input_new(base: Base, family: Family) -> list[str]:
         f"iifname {TUNNEL} goto from_tunnel",  # see `NodePlan.proxy_ports`
         f'{FROM_OUTSIDE} iifname != "lo" {family.ip} saddr {subnet} drop',
         f'{FROM_OUTSIDE} iifname != "lo" {family.ip} daddr {subnet} drop',
+        # `drop_forged_sources` never sees invalid packets, but a socket accepts a padded datagram.
+        f'ct state invalid {FROM_OUTSIDE} iifname != "lo" {family.ip} saddr {pool} drop',
         _refuse_link_local(family),
         f"{_TO_CLUSTER_PORT} goto refuse",
         f"{unserved} add @{nft.REFUSED} {{ meta l4proto . th dport counter }}",
