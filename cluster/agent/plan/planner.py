@@ -320,14 +320,15 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
     pool = IPv4Network(info.gateway_pool)
     tunnels = reached = subset(_tunnels(node, reading.live, reading.stranded, infos), sorted(infos))
     probed: dict[NodeId, Address] = {}
+    is_across_nat = False
     if info.is_ingress_encrypted:
         # Across NAT, only a probe through WireGuard can show that a host is back.
         down = _tunnels(node, subset(reading.down, sorted(infos)), {}, infos)
         probed = {it: at for it, at in down.items() if needs_tunnel_probe(info, infos[it], str(at))}
+        # Dead nodes count, or each failure of one would replace this node's firewall and routes.
+        is_across_nat = any(is_translated(own, str(it)) for it in (down | reached).values())
         # Whoever forwards a node's gossip can become its address, which only WireGuard tolerates.
         tunnels = _tunnels(node, dict.fromkeys(reached, ""), {}, infos)
-    encryption = _wireguard_config(info, own, {**probed, **reached}, infos)
-    is_across_nat = encryption is not None and any(it.is_across_nat for it in encryption.peers)
     return _Nodes(
         own,
         infos,
@@ -340,7 +341,7 @@ def _nodes(node: NodeId, info: ClusterInfo, reading: DecodedRecords) -> _Nodes |
             Peer(infos[peer].index, tunnel, info.is_ingress_encrypted and infos[peer].is_behind_nat)
             for peer, tunnel in tunnels.items()
         ),
-        encryption=encryption,
+        encryption=_wireguard_config(info, own, {**probed, **reached}, infos),
         underlay=Underlay(
             own.index,
             address,

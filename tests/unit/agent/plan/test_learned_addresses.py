@@ -48,6 +48,26 @@ def test_node_with_only_a_private_address_is_behind_nat_for_public_peers() -> No
         assert made.underlay.is_behind_nat == bool(keepalive_s)
 
 
+def test_underlay_stays_while_the_only_public_peer_is_down() -> None:
+    """Another underlay would replace the node's firewall and the routes of all its tasks."""
+    seen = view(endpoint(B, 2))
+    addresses = {it.id: f"192.168.1.{it.index}" for it in seen.info.nodes} | {B: str(LEARNED)}
+    nodes = tuple(
+        replace(
+            it,
+            tunnel_key=bytes([it.index]) * 32,
+            address=addresses[it.id],
+            data_address=addresses[it.id],
+        )
+        for it in seen.info.nodes
+    )
+    info = replace(seen.info, nodes=nodes, is_ingress_encrypted=True, encrypted_path_port=7947)
+    alive = replace(seen.reading, live={B: addresses[B]})
+    dead = replace(seen.reading, live={}, down={B: addresses[B]})
+    before, after = (planned(replace(seen, info=info, reading=it)) for it in (alive, dead))
+    assert after.underlay == before.underlay
+
+
 def test_address_of_a_router_is_not_trusted_with_plain_vxlan() -> None:
     seen = view(endpoint(B, 2))
     nodes = tuple(replace(it, is_behind_nat=it.id == B) for it in seen.info.nodes)
