@@ -236,7 +236,7 @@ function Card(props: { service: Service; box: Box; tasks?: Task[]; traffic?: Tra
 function caption(service: Service, tasks?: Task[], traffic?: Traffic): string {
   if (service.level !== "ok") {
     const [worst] = mostSevereFirst(tasks);
-    if (!worst || worst.state === "running") return service.problem;
+    if (!worst || worst.level === "ok" || worst.state === "running") return service.problem;
     return `replica ${worst.name.slice(service.name.length + 1)} ${worst.state}`;
   }
   if (service.activity) return service.activity;
