@@ -39,6 +39,10 @@ cluster.api.admin.volume_transfers.ImageRequest:
   is_local: [bool, true, null]
 cluster.api.dashboard.overview:
   REPORT_PATH: [/hivewire/report, true, null]
+cluster.api.dashboard.reports.Disk:
+  mount_point: [str(max_length=1000) at 0, false, null]
+  size_bytes: [float(ge=0 le=1e+18) at 2, false, null]
+  used_bytes: [float(ge=0 le=1e+18) at 1, false, null]
 cluster.api.dashboard.reports.Line:
   at: [float(ge=0 le=1e+18), false, null]
   task: [str, false, null]
@@ -50,6 +54,7 @@ cluster.api.dashboard.reports.Link:
   state: [str(max_length=16) at 0, false, null]
 cluster.api.dashboard.reports.Load:
   cpu: [float(ge=0 le=1e+18), true, null]
+  disks: [list(Disk max_length=16), true, null]
   floating_addresses: [list(str(max_length=1000) max_length=16), true, null]
   memory: [float(ge=0 le=1e+18), true, null]
   received_bytes: [float(ge=0 le=1e+18), true, null]
