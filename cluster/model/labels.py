@@ -91,8 +91,11 @@ ALLOWED_NAMES_MAX = 100
 REQUESTS_MAX = 1_000_000
 READINESS = Since(3, f"label {READY_LABEL}")
 COMMAND_LENGTH_MAX = 4096
-_ARRAY_START = re.compile(r"\[[^\s\[]")
-"""The start of a JSON array that is not also the start of the shell's `[` or `[[`."""
+_MISWRITTEN_ARRAY = re.compile(r"\[[^\s\[]|\[\s+[^\s$`]+\s+\]$")
+"""The start of text that is neither JSON nor a useful test with the shell's `[` or `[[`.
+
+The shell would pass `[ '/check' ]` without running anything, because that word is not empty.
+"""
 _CALLER = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,62}}(@[a-z0-9]{{{ID_LENGTH}}})?")
 _VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 _RATE = re.compile(r"([1-9][0-9]{0,6})/([smh])")
@@ -171,7 +174,7 @@ def _command(text: str) -> tuple[str, ...] | None:
     except UnicodeError:
         return None
     except msgspec.MsgspecError:
-        arguments = () if _ARRAY_START.match(line) else ("/bin/sh", "-c", line)
+        arguments = () if _MISWRITTEN_ARRAY.match(line) else ("/bin/sh", "-c", line)
     has_program = bool(arguments and arguments[0])
     return arguments if has_program and "\0" not in "".join(arguments) else None
 

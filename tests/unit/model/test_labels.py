@@ -84,6 +84,12 @@ def test_ready_command_that_could_never_run_is_rejected(text: str) -> None:
         read_settings({"hivewire.ready": text})
 
 
+@pytest.mark.parametrize("text", ["[ '/check' ]", '[ "/check", ]', "[ /check ]"])
+def test_miswritten_array_that_a_shell_would_always_pass_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidArgumentError, match="expected a shell command or a JSON array"):
+        read_settings({"hivewire.ready": text})
+
+
 @given(st.text() | st.text('[]",\\ua0 '))
 def test_any_ready_command_is_parsed_or_rejected(text: str) -> None:
     with suppress(InvalidArgumentError):
