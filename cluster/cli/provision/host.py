@@ -120,9 +120,8 @@ def install(
     if not source and packages.is_older(VERSION, before):
         raise remote.failure(f"the host has the newer hivewire {before}: upgrade this client first")
     package = packages.choose(source, python, arch) if source else None
-    is_return = _check_change(
-        remote, before, package.version if package else VERSION, other_releases
-    )
+    wanted = _version_of(remote, package) if package else VERSION
+    is_return = _check_change(remote, before, wanted, other_releases)
     if package is None:
         is_changed = _install_own(remote, python, arch, cache, is_trusted=is_trusted)
     else:
@@ -156,13 +155,20 @@ def _prepare(remote: RemoteShell) -> tuple[str, str]:
     return python, arch
 
 
+def _version_of(remote: RemoteShell, package: packages.Package) -> str:
+    """Return the version in a package's name, or else in its file. It is empty for a bad file."""
+    if package.version:
+        return package.version
+    return remote.attempt("dpkg-deb --field - Version", packages.read(package)).output
+
+
 def _check_change(
     remote: RemoteShell, before: str, after: str, other_releases: Collection[str]
 ) -> bool:
     """Announce an upgrade that cannot be undone, and return whether a change is a downgrade.
 
     The protocol level rises with the last node of a release, so a node can return to a release for
-    as long as another one runs it. An empty version is unknown, and apt then refuses a downgrade.
+    as long as another one runs it.
 
     Raises:
         CliError: If `after` is older than `before`, and no other node runs that release.
@@ -210,7 +216,7 @@ def _install_own(
 
 def _upload(remote: RemoteShell, package: packages.Package, *, is_return: bool = False) -> None:
     data = packages.read(package)
-    print_step(remote, f"installing the package {package.version}")
+    print_step(remote, f"installing the package {package.version or package.location}")
     remote.run(f'{_SCRATCH}cat >"$d/hivewire.deb"; {_install_deb(is_return=is_return)}', data)
 
 
