@@ -6,7 +6,7 @@ a holder only for an address that uses the hook, because a cloud has no link to 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network
@@ -91,13 +91,13 @@ def with_address(cluster: Cluster, floating: FloatingAddress, snapshot: Snapshot
     return replace(cluster, floating_addresses=(*cluster.floating_addresses, floating))
 
 
-def check_not_floating(cluster: Cluster, address: str) -> None:
-    """Check that a joining node's address is not a floating address.
+def check_not_floating(floating: Iterable[FloatingAddress], address: str) -> None:
+    """Check that a node's new address is none of the cluster's floating addresses.
 
     Raises:
         FailedPreconditionError: If it is.
     """
-    if any(it.address == address for it in cluster.floating_addresses):
+    if any(it.address == address for it in floating):
         raise FailedPreconditionError(
             f"address {address} is a floating address of the cluster: join with another "
             "--advertise-addr, or run `hivewire address rm` first"

@@ -366,7 +366,7 @@ def _decide_join(
     """Check a join, and return its changes and its node. See `Admission.join` for the errors."""
     cluster = _require_cluster(snapshot)
     role = authority_of(cluster).role_of_token_untrusted(request.token)
-    check_not_floating(cluster, request.registration.address or seen_address)
+    check_not_floating(cluster.floating_addresses, request.registration.address or seen_address)
     check_ingress(snapshot, request.registration.description.features)
     check_addresses(snapshot, request.registration, seen_address)
     known = snapshot.nodes.get(node_id)

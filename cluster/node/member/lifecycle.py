@@ -24,6 +24,7 @@ from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequ
 from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
 from cluster.ca.errors import CertificateError
+from cluster.control.floating import check_not_floating
 from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import (
     ClusterError,
@@ -210,7 +211,7 @@ class MembershipLifecycle:
         else:
             async with self._exclusively():
                 record = await self._enrollment.rejoin(member.record, request)
-                _check_nat_is_supported(member, record)
+                _check_move(member, record)
                 await self._run_while_stopped(
                     partial(state_file.save, self._config.data_root, record)
                 )
@@ -424,12 +425,13 @@ def _describe_damage(error: DamagedFileError) -> str:
     return f"{error}; tasks keep running, and `hivewire doctor` shows the remedy"
 
 
-def _check_nat_is_supported(member: ClusterMember, moved: MembershipRecord) -> None:
-    """Reject a move behind NAT if the member knows that its cluster is not encrypted."""
+def _check_move(member: ClusterMember, moved: MembershipRecord) -> None:
+    """Reject an address with which a new node could not join, as far as the member knows."""
     agent = member.agent
-    if not moved.is_behind_nat or agent is None or not agent.is_started:
+    if agent is None or not agent.is_started:
         return
-    if not agent.info.is_ingress_encrypted:
+    check_not_floating((it.spec for it in agent.info.floating), moved.address)
+    if moved.is_behind_nat and not agent.info.is_ingress_encrypted:
         raise InvalidArgumentError(
             f"advertise address {moved.address} is not on any interface of this host: a node "
             "behind NAT supports only encrypted networks, and this cluster is not encrypted"

@@ -129,6 +129,13 @@ def test_unusable_address_is_rejected(lab: Lab, address: str, error: str) -> Non
 
 
 @pytest.mark.smoke
+def test_holder_cannot_advertise_the_address(lab: Lab) -> None:
+    holder, _ = settled(lab)
+    command = f"swarm join --advertise-addr {ADDRESS} {lab['m1'].address}"
+    assert "is a floating address" in holder.hivewire(command, status=1)
+
+
+@pytest.mark.smoke
 def test_no_address_is_added_if_one_is_rejected(lab: Lab) -> None:
     lab["m1"].hivewire(f"address add 192.168.77.99,{GATEWAY}", status=1)
     assert "192.168.77.99" not in lab["m1"].hivewire("address ls")

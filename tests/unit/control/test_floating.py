@@ -84,7 +84,7 @@ def test_node_cannot_join_with_floating_address() -> None:
     snapshot = cluster_with(FloatingAddress(ADDRESS))
     assert snapshot.cluster is not None
     with pytest.raises(FailedPreconditionError, match="is a floating address"):
-        check_not_floating(snapshot.cluster, ADDRESS)
+        check_not_floating(snapshot.cluster.floating_addresses, ADDRESS)
 
 
 def test_candidates_meet_constraints_and_are_not_drained() -> None:
