@@ -107,6 +107,7 @@ def test_every_parsed_field_is_a_known_field() -> None:
     known |= {"Stack", "Steps", "Action", "Paths", "RegistryAuth"}  # the prediction of a deployment
     known |= {"Slots"}  # the departure of a volume
     known |= {"NetworkSettings"}  # read from a response, to adapt it to an older API version
+    known |= {"Commit", "Current", "Result"}  # the dashboard reads them from a release's summary
     while trees:
         for key, subtree in trees.pop().children.values():
             known.add(key)

@@ -114,7 +114,8 @@ def test_missing_session_is_reported_with_last_error() -> None:
     session = ClientStats(None, 1, 3, "manager m1 at 10.0.0.1:2377 cannot be reached", 0)
     _, severity, text = diagnose_session(session)
     assert severity is Severity.ERROR
-    assert "10.0.0.1:2377 cannot be reached. If the managers' addresses have changed, run" in text
+    assert "10.0.0.1:2377 cannot be reached. Start or reconnect the managers." in text
+    assert "If their addresses have changed, run `hivewire swarm join ADDRESS`" in text
     assert "`hivewire swarm join ADDRESS`" in text
     assert diagnose_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 
