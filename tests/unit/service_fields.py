@@ -613,6 +613,11 @@ ROWS = [
         under("https", names=("a.test",), port=80, is_automatic=True)
         | under("settings.traffic", balance="local"),
     ),
+    labeled(
+        _HTTPS | {"hivewire.ready": "/check"},
+        under("https", names=("a.test",), port=80, is_automatic=True)
+        | under("settings", ready_command=("/bin/sh", "-c", "/check")),
+    ),
     Row(
         {"labels": _ACCESS_LABELS, "task.options.network": None}
         | under("task.networks", target="id of net", aliases=("web",))
