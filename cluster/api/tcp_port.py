@@ -49,8 +49,8 @@ ACCEPT_PAUSE_S = 0.1
 """The delay after a failed accept, which usually means that file descriptors are exhausted."""
 REVOCATION_CHECK_PERIOD_S = 1.0
 _NO_USER = (
-    "the client certificate was revoked or has expired: an administrator can issue a new one "
-    "with `hivewire user add`"
+    "the client certificate was revoked or has expired: an administrator can issue a new one with "
+    "`hivewire user add NAME`"
 )
 
 

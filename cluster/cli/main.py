@@ -116,7 +116,8 @@ def _check_platform(platform: str, command: str) -> None:
         )
     if platform != "linux" and command in ("daemon", "local"):
         raise CliError(
-            f"`hivewire {command}` requires Linux: use `hivewire machine init` to set up a server"
+            f"`hivewire {command}` requires Linux: use `hivewire machine init USER@HOST` to set up "
+            "a server"
         )
 
 

@@ -141,13 +141,14 @@ class Endpoint:
         if self._tls is None:
             return (
                 f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a daemon, "
-                "unset it to use your context, or create a cluster with `hivewire machine init`. "
-                "`hivewire local status --dir DIR` lists the sockets of a local cluster."
+                "unset it to use your context, or create a cluster with `hivewire machine init "
+                "USER@HOST`. `hivewire local status --dir DIR` lists the sockets of a local "
+                "cluster."
             )
         if not isinstance(error, ssl.SSLCertVerificationError):
             return (
                 f"({error.strerror or error}). TCP access requires a manager with the setting "
-                "`api-listen`, and a user created with `hivewire user add`."
+                "`api-listen`, and a user created with `hivewire user add NAME`."
             )
         if error.verify_code in _HOSTNAME_MISMATCH:
             remedy = change_setting(f'api-name = ["{self._address[0]}"]')
@@ -183,7 +184,7 @@ def _tls_context(directory: Path) -> ssl.SSLContext:
     except OSError as error:
         raise CliError(
             f"failed to load {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE} from {directory}: "
-            f"{error.strerror}. Create them with `hivewire user add`, and set DOCKER_CERT_PATH"
+            f"{error.strerror}. Create them with `hivewire user add NAME`, and set DOCKER_CERT_PATH"
         ) from error
     return context
 

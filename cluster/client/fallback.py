@@ -23,7 +23,10 @@ from cluster.model.syntax.text import printable
 
 QUICK_TIMEOUT_S = 5
 """Time for a manager's SSH server, and then its daemon, to respond if there is an alternative."""
-_EMPTY = "it lists no manager any more: replace it with `hivewire context rm` and `context create`"
+_EMPTY = (
+    "it lists no manager any more: replace it with `hivewire context rm NAME` and `hivewire "
+    "context create NAME ssh://USER@MANAGER`"
+)
 
 
 def connect(name: str, *, avoid: str = "") -> Client:

@@ -117,7 +117,9 @@ class StackState:
         """Describe the services and mounts that still differ from `old` after a rollback."""
         for name in sorted({*old, *self.specs}):
             if name not in old:
-                yield f"{name} was added later and stays: remove it with `hivewire service rm`"
+                yield (
+                    f"{name} was added later and stays: remove it with `hivewire service rm {name}`"
+                )
             elif name not in self.specs:
                 yield f"{name} was removed and is not restored: deploy a Compose file that has it"
             elif _kind(old[name]) != _kind(self.specs[name]):

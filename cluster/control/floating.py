@@ -100,7 +100,7 @@ def check_not_floating(floating: Iterable[FloatingAddress], address: str) -> Non
     if any(it.address == address for it in floating):
         raise FailedPreconditionError(
             f"address {address} is a floating address of the cluster: join with another "
-            "--advertise-addr, or run `hivewire address rm` first"
+            f"--advertise-addr, or run `hivewire address rm {address}` first"
         )
 
 

@@ -242,7 +242,10 @@ class StatefulPlacement:
         current_copy = self._snapshot.stale_copies[volume][node]
         if current_copy == node:  # only a restore replaces a copy with another on the same node
             return f"volume {volume} was not fully restored on node {name}: repeat the restore"
-        return f"node {name} has a stale copy of volume {volume}: see `hivewire volume rm --node`"
+        return (
+            f"node {name} has a stale copy of volume {volume}: if you no longer need it, run "
+            f"`hivewire volume rm --node {node} {volume}`"
+        )
 
     def _sibling_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which an at-most-one task would write to another replica's volume."""

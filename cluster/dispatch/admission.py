@@ -135,8 +135,8 @@ def check_networks(pool: str, joining: Node, members: Iterable[Node]) -> None:
         raise FailedPreconditionError(
             f"host network {network} overlaps {subnet}, a node's part of the cluster's gateway "
             f"address pool {pool}: move that network to another range, or create the cluster with "
-            f"`hivewire swarm init --gateway-addr-pool` and a /{GATEWAY_POOL_PREFIX_LENGTH} range "
-            "that no host uses"
+            f"`hivewire swarm init --gateway-addr-pool CIDR` and a /{GATEWAY_POOL_PREFIX_LENGTH} "
+            "range that no host uses"
         )
 
 
@@ -316,10 +316,9 @@ class Admission:
         expired_s = self._clock() - identity.not_after
         if expired_s > _require_cluster(self._replica.snapshot()).spec.renewal_grace_s:
             raise ForbiddenError(
-                f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} "
-                "hours ago: extend the grace period with `hivewire swarm update "
-                "--cert-renewal-grace`, or run `hivewire swarm leave --force` on the node "
-                "and join again"
+                f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} hours "
+                "ago: extend the grace period with `hivewire swarm update --cert-renewal-grace "
+                "DURATION`, or run `hivewire swarm leave --force` on the node and join again"
             )
 
     def member(self, identity: PeerIdentity) -> Node:

@@ -365,8 +365,8 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         Label(
             SCHEDULE_LABEL,
             SCHEDULE,
-            "Runs a replicated job at these times and with `hivewire job run`, instead of when it "
-            "is created or updated. Set it when you create the job.",
+            "Runs a replicated job at these times and with `hivewire job run JOB`, instead of when "
+            "it is created or updated. Set it when you create the job.",
             default="No schedule",
         ),
     ] = ""

@@ -266,8 +266,9 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "keeps the anonymous volume {subject} from release 0.4.0, which no new task will mount",
         (
             "Run `hivewire stack deploy` for the commands that keep its data. If it prints none, "
-            "save the data with `hivewire volume export`, or discard it: once its task has ended, "
-            "run `hivewire volume rm --node {node_id}` with the name after the colon"
+            "save the data with `hivewire volume export VOLUME --from {node_id} >FILE`, or discard "
+            "it: once its task has ended, run `hivewire volume rm --node {node_id} VOLUME`. VOLUME "
+            "is the name after the colon"
         ),
     ),
     FaultKind.DISK_NOT_MOUNTED: (

@@ -68,7 +68,7 @@ def check_upgradable(level: int) -> None:
         raise SkippedReleaseError(
             f"the cluster has protocol level {level}, but an upgrade to this release needs level "
             f"{PREVIOUS_LEVEL}: install the previous release on all nodes first, including this "
-            "one, and remove those that are gone with `hivewire node rm`"
+            "one, and remove those that are gone with `hivewire node rm --force NODE`"
         )
 
 

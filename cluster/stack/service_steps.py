@@ -51,7 +51,7 @@ _CHOOSE_POLICY = """
   To follow all tags this time only, pass `--resolve-image always`"""
 _KEEPS_OTHER = (
     "`pull_policy` keeps {running}, which it got outside of this file, instead of {tag}. Correct "
-    "`image` or, to replace it, run `hivewire service update --image`"
+    "`image` or, to replace it, run `hivewire service update --image {tag} {service}`"
 )
 _KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image changed`."
 _SKIP_LOOKUPS = (
@@ -206,7 +206,8 @@ class ServicePlanner:
         if choice.is_held_back:
             self._report.warnings.append((name, _HELD_BACK.format(tag=tag, service=name)))
         elif choice.request.is_kept_by_policy and not is_version_of(choice.reference, tag):
-            warning = _KEEPS_OTHER.format(running=short_image(choice.reference), tag=tag)
+            running = short_image(choice.reference)
+            warning = _KEEPS_OTHER.format(running=running, tag=tag, service=name)
             self._report.warnings.append((name, warning))
 
     def _check_lookups(self) -> None:

@@ -146,5 +146,5 @@ def _check_idle(daemon: Client, service: JsonObject | None) -> None:
     if service is not None and has_active_task(daemon, service):
         raise NotYetError(
             f"Waiting for the previous task of {service.text('Spec.Name')} to end. If its node is "
-            "lost, remove the node with `hivewire node rm --force`"
+            "lost, remove the node with `hivewire node rm --force NODE`"
         )

@@ -39,7 +39,8 @@ def container_path(daemon: Client, name: str) -> str:
         return _path(daemon, name)
     if not has_process(task):
         state = task.text("Status.State")
-        raise CliError(f"{name} is not running (state: {state}): see `hivewire service ps`")
+        command = f"hivewire service ps {task.text('ServiceID')}"
+        raise CliError(f"{name} is not running (state: {state}): see `{command}`")
     return f"/containers/{task.text('Status.ContainerStatus.ContainerID')}"
 
 

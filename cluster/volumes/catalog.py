@@ -514,9 +514,9 @@ class Catalog:
         if requested.slot in self._departed.get(name, ()):
             raise ConflictError(
                 f"volume {name} was moved to another node, which a restored cluster does not know. "
-                "Scale the service to 0, and run `hivewire volume export --from` and `hivewire "
-                "volume restore` for that node. To start without that data, run "
-                f"`hivewire volume create {name}` on the task's node"
+                f"Scale the service to 0, and run `hivewire volume export {name} --from NODE "
+                f">FILE` and `hivewire volume restore {name} --node NODE <FILE` with that node. To "
+                f"start without that data, run `hivewire volume create {name}` on the task's node"
             )
         if self._is_lost(name):
             raise self.lost_error(name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import shlex
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -15,7 +16,7 @@ import dataplane
 from cluster.cli.main import main
 
 ROOTS = [Path(package.__file__ or "").parent for package in (cluster, dataplane)]
-QUOTED = re.compile(r"""["`'](?:echo \S+ \| )?((?:docker|hivewire) [a-z][^"`']*)["`']""")
+QUOTED = re.compile(r"""["`'](?:echo \S+ \| )?(?:sudo )?((?:docker|hivewire) [a-z][^"`']*)["`']""")
 
 
 def texts(path: Path) -> Iterator[str]:
@@ -43,13 +44,38 @@ def options(words: list[str]) -> list[str]:
     return [word for word in words if word.startswith("--")]
 
 
-def assert_hivewire_command_exists(command: str) -> None:
+def _find_command(command: str) -> tuple[click.Command, list[str]]:
+    """Return the subcommand that a command line selects, and the remaining words."""
     found: click.Command = main
-    words = command.split()[1:]
+    words = shlex.split(command)[1:]
     context = click.Context(main)
     while isinstance(found, click.Group) and words and not words[0].startswith("X"):
         following = found.get_command(context, words.pop(0))
         assert following is not None, command
         found = following
-    known = {name for parameter in found.get_params(context) for name in parameter.opts}
+    return found, words
+
+
+def assert_hivewire_command_exists(command: str) -> None:
+    found, words = _find_command(command)
+    parameters = found.get_params(click.Context(found))
+    known = {name for parameter in parameters for name in parameter.opts}
     assert known.issuperset(options(words)), command
+
+
+def usage_error(command: str) -> str:
+    """Return why click would reject a command line, or "". Its values are not validated."""
+    found, words = _find_command(command)
+    if isinstance(found, click.Group):
+        return ""  # a placeholder stands for the subcommand
+    parser = found.make_parser(click.Context(found))
+    try:
+        values, extra, _ = parser.parse_args([it for it in words if it[0] not in "<>"])
+    except click.UsageError as error:
+        return error.message
+    required = (it.name for it in found.params if it.required and it.name)
+    if missing := [
+        it for it in required if not (isinstance(values.get(it), str | tuple) and values[it])
+    ]:
+        return f"missing {missing}"
+    return f"unexpected {extra}" if extra else ""

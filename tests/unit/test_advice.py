@@ -12,7 +12,14 @@ from tests.unit.advice import (
     assert_hivewire_command_exists,
     options,
     source_strings,
+    usage_error,
 )
+
+INSTRUCTION = re.compile(
+    r"(?i)(?<!\()\b(?:run|see|use|check|read|with|after|then|and|or) "
+    r"`(?:sudo )?(hivewire [a-z][^`]+)`"
+)
+"""A command that the reader is told to run. `(see ...)` only refers to a command's help."""
 
 
 def advice(program: str) -> list[str]:
@@ -25,6 +32,12 @@ def advice(program: str) -> list[str]:
 def test_recommended_hivewire_commands_exist() -> None:
     for command in advice("hivewire"):
         assert_hivewire_command_exists(command)
+
+
+def test_instructions_have_all_required_arguments() -> None:
+    lines = (found for text in source_strings() for found in INSTRUCTION.findall(text))
+    commands = {command for line in lines for command in line.split(" && ")}
+    assert {it: error for it in sorted(commands) if (error := usage_error(it))} == {}
 
 
 @requires(DOCKER)

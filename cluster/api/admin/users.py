@@ -85,7 +85,8 @@ def _add_user(
 
     if any(user.name == name for user in cluster.users):
         raise ConflictError(
-            f"user {name} already exists: to issue a new certificate, run `hivewire user rm` first"
+            f"user {name} already exists: to issue a new certificate, run `hivewire user rm "
+            f"{name}` first"
         )
     if len(cluster.users) >= USERS_MAX:
         raise FailedPreconditionError(f"the cluster has reached the limit of {USERS_MAX} users")

@@ -402,15 +402,18 @@ class _Mover:
         result = (
             f"Moved {', '.join(names)} to node {self._target.name}. To delete the stale copy on "
             f"node {source}, run `hivewire volume rm --node {self._source.id} {' '.join(names)}`. "
-            f"Run `hivewire swarm backup`: an older backup would bind the tasks to node {source}"
+            "Run `hivewire swarm backup FILE`: an older backup would bind the tasks to node "
+            f"{source}"
         )
         if users:
             await self._report(MoveProgress(f"Starting {_slots(users)}"))
         if await _wait(self._backend, lambda it: not _starting(it, users), START_TIMEOUT_S):
             await self._report(MoveProgress(result, done=True))
         else:
-            late = _slots(_starting(self._backend.snapshot(), users))
-            text = f"{result}\nNot running yet: {late}. See `hivewire service ps --no-trunc`"
+            late = _starting(self._backend.snapshot(), users)
+            services = " ".join(sorted({task.service_name for task in late}))
+            command = f"hivewire service ps --no-trunc {services}"
+            text = f"{result}\nNot running yet: {_slots(late)}. See `{command}`"
             await self._report(MoveProgress(error=text))
 
     async def _report(self, progress: MoveProgress) -> None:

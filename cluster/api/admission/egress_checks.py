@@ -46,7 +46,8 @@ def check_running_tasks(old: ServiceSpec, new: ServiceSpec, tasks: Iterable[Task
     if reason := next(_running_bypasses(old, new, tasks), None):
         raise InvalidArgumentError(
             f"label {EGRESS_LABEL} cannot be enforced while a task still runs with {reason}: "
-            "remove that setting and replace the tasks first (`service update --force`)"
+            "remove that setting and replace the tasks first (`hivewire service update --force "
+            f"{new.name}`)"
         )
 
 

@@ -33,9 +33,9 @@ def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
         and not _has_tls_node(after)
     ):
         raise FailedPreconditionError(
-            "no node would be left to terminate TLS: label another node so that it matches "
-            "the cluster's TLS constraints, or change them with `hivewire swarm update "
-            "--tls-constraint`"
+            "no node would be left to terminate TLS: label another node so that it matches the "
+            "cluster's TLS constraints, or change them with `hivewire swarm update "
+            "--tls-constraint CONSTRAINT`"
         )
 
 

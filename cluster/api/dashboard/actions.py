@@ -87,7 +87,9 @@ def _edited(service: Service, action: DashboardAction) -> Json:
     body = spec_view(service.spec)
     if action.action == "restart":
         if service.spec.is_scheduled:
-            raise InvalidArgumentError("a scheduled job is not restarted: use `hivewire job run`")
+            raise InvalidArgumentError(
+                f"a scheduled job is not restarted: use `hivewire job run {service.spec.name}`"
+            )
         task = as_object(body.get("TaskTemplate")) or {}
         return body | {"TaskTemplate": {**task, "ForceUpdate": service.spec.task.force_update + 1}}
     if service.spec.mode is not ServiceMode.REPLICATED or action.replicas is None:

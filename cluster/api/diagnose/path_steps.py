@@ -266,7 +266,7 @@ def _external_remedy(case: Case, address: str) -> str:
         if port := _published(case, service):
             return (
                 f"{service.spec.name} publishes this port. Check its address and source ranges "
-                f"with `hivewire service inspect`, or connect to "
+                f"with `hivewire service inspect {service.spec.name}`, or connect to "
                 f"{service.spec.name}:{port.target_port} on a shared network."
             )
     attached = (case.snapshot.networks.get(it.network) for it in case.source.attachments)

@@ -291,7 +291,7 @@ def _not_serving(case: Case, evidence: Evidence, text: str) -> tuple[str, str]:
             return f"{text}: it gets no endpoint records from node {case.node_name(task)}", finding
     remedy = (
         f"The endpoint records on node {node} are out of date, or the replicas are unhealthy or "
-        f"stopping. See `hivewire service ps`, and run `hivewire doctor` on node {node}."
+        f"stopping. See `hivewire service ps SERVICE`, and run `hivewire doctor` on node {node}."
     )
     return text, remedy
 

@@ -408,7 +408,10 @@ def check_forced_init(body: Json, cluster: Cluster, availability: Availability) 
         if getattr(spec, name) != getattr(cluster.spec, name):
             raise _rejection(option, "Change the setting afterward with `hivewire swarm update`")
     if "Availability" in given and parsed.availability is not availability:
-        raise _rejection("--availability", "Change it afterward with `hivewire node update`")
+        raise _rejection(
+            "--availability",
+            "Change it afterward with `hivewire node update --availability AVAILABILITY NODE`",
+        )
 
 
 def _rejection(option: str, remedy: str) -> InvalidArgumentError:

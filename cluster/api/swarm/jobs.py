@@ -70,6 +70,6 @@ def _find_job(snapshot: Snapshot, request: web.Request) -> Service:
     if not service.spec.is_scheduled:
         raise InvalidArgumentError(
             f"invalid job {service.spec.name!r}: expected one that `hivewire job ls` lists. To run "
-            "another job again, use `hivewire service update --force`"
+            f"another job again, use `hivewire service update --force {service.spec.name}`"
         )
     return service

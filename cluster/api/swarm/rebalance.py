@@ -73,7 +73,8 @@ def _problem(service: Service) -> str | None:
         return f"its mode is {service.spec.mode}, expected replicated"
     if rebalance.is_pinned(service):
         return (
-            "its tasks are bound to the nodes that hold their volumes. Use `hivewire volume move`"
+            "its tasks are bound to the nodes that hold their volumes. Use `hivewire volume move "
+            "VOLUME NODE`"
         )
     if is_updating(service) or is_paused(service):
         return "its update has not completed. Wait for it, or roll it back"

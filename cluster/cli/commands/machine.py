@@ -41,9 +41,9 @@ from cluster.terminal.output import echo
 from cluster.terminal.values import duration_ns, key_values
 
 _IN_A_CLUSTER = (
-    "the host is already in a cluster, and was not changed. Connect to that cluster with "
-    "`hivewire context create`, or run `hivewire swarm leave --force` on the host, which stops its "
-    "tasks"
+    "the host is already in a cluster, and was not changed. Connect to that cluster with `hivewire "
+    "context create NAME ssh://USER@MANAGER`, or run `hivewire swarm leave --force` on the host, "
+    "which stops its tasks"
 )
 _NOT_REMOVED = "the host reports no membership, so no node was removed: check `hivewire node ls`"
 
@@ -247,7 +247,9 @@ def upgrade(
             # An upgrade of the distribution removes the package, which needs its Python version.
             host.install(remote, package, _cache(), is_trusted=False)
         if not host.has_hivewire(remote) or not (node := members.node_of(daemon, remote)):
-            raise remote.failure("the host is not in the cluster: use `hivewire machine add`")
+            raise remote.failure(
+                "the host is not in the cluster: use `hivewire machine add USER@HOST`"
+            )
         if not package and host.is_unpackaged(remote):
             raise remote.failure("hivewire was not installed from a deb package: upgrade it there")
         is_manager = members.inspect(daemon, node).text("Spec.Role") == "manager"
@@ -437,13 +439,14 @@ def _check_bound_volumes(
     if needed:
         raise remote.failure(
             f"the host holds the volumes {', '.join(needed)}. Move them to another node with "
-            "`hivewire volume move`. --force removes the host and leaves their tasks pending; the "
-            "data is deleted only with --volumes"
+            "`hivewire volume move VOLUME NODE`. --force removes the host and leaves their tasks "
+            "pending; the data is deleted only with --volumes"
         )
     unused = sorted({volume for volume, _ in bound})
     if unused and not deletes:
         raise remote.failure(
             f"the host holds the volumes {', '.join(unused)} of removed services. Move them with "
-            "`hivewire volume move`, leave them there with --force, or delete them with --volumes"
+            "`hivewire volume move VOLUME NODE`, leave them there with --force, or delete them "
+            "with --volumes"
         )
     return unused

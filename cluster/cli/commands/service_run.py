@@ -88,9 +88,9 @@ def run(
     stops_parent = daemon.post("/services/create", {"dryRun": "true"}, spec).flag("StopsParent")
     if stops_parent and not volumes:
         raise CliError(
-            f"failed to run the command: {name} has a volume that allows only one writer. "
-            "Use `--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
-            "`hivewire exec`"
+            f"failed to run the command: {name} has a volume that allows only one writer. Use "
+            "`--volumes read-only`, `--volumes exclusive` to stop the service meanwhile, or "
+            f"`hivewire exec {name} COMMAND`"
         )
     spec = with_same_files(daemon, parent.text("Name"), spec, is_required=bool(volumes))
     for number in (signal.SIGTERM, signal.SIGHUP):

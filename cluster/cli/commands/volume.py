@@ -300,7 +300,7 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
         body = _with_progress(chunks, f"Restoring {name}", size_bytes, draw)
         result = daemon.post(_RESTORES_PATH, query, body)
     echo(f"Restored {name} on node {node}.")
-    echo("Run `hivewire swarm backup`: an older backup may bind the tasks to another node.")
+    echo("Run `hivewire swarm backup FILE`: an older backup may bind the tasks to another node.")
     for note in result.texts("Notes"):
         echo(note)
     if kept := result.text("KeptAs"):

@@ -96,7 +96,7 @@ def verify_identity(daemon: Client, remote: RemoteShell, node: str) -> None:
     def unproven(cause: str) -> str:
         return (
             f"failed to prove that it is node {node}: {cause}. Find its ID in `hivewire node ls`, "
-            "then use `hivewire node rm --force` or `hivewire node promote`"
+            "then use `hivewire node rm --force ID` or `hivewire node promote ID`"
         )
 
     def deliver() -> str:

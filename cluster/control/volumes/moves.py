@@ -131,10 +131,10 @@ def check_move(snapshot: Snapshot, move: VolumeMove, now: float) -> None:
         for binding in bindings_of(snapshot, volume):
             if binding.node == move.target:
                 raise ConflictError(
-                    f"cannot move volume {volume}: node {move.target_name} already has a "
-                    "different volume with that name, which holds the data of replica "
-                    f"{binding.owner}. Choose another node or, to give up that replica's "
-                    "data, run `hivewire volume release`"
+                    f"cannot move volume {volume}: node {move.target_name} already has a different "
+                    f"volume with that name, which holds the data of replica {binding.owner}. "
+                    "Choose another node or, to give up that replica's data, run `hivewire volume "
+                    f"release {volume} --node {move.target}`"
                 )
     tasks = _next_tasks(snapshot, move.source)
     users = [it for it in tasks if not mounted_volumes(it).isdisjoint(move.volumes)]

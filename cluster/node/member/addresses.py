@@ -275,9 +275,8 @@ def choose_gateway_pool(
     free = [pool for pool in GATEWAY_POOLS if not any(map(pool.overlaps, taken))]
     if not free:
         raise InvalidArgumentError(
-            "every default gateway address pool overlaps a network of this host: specify a "
-            f"free /{GATEWAY_POOL_PREFIX_LENGTH} with `hivewire swarm init "
-            "--gateway-addr-pool`"
+            "every default gateway address pool overlaps a network of this host: specify a free "
+            f"/{GATEWAY_POOL_PREFIX_LENGTH} with `hivewire swarm init --gateway-addr-pool CIDR`"
         )
     return str(free[0])
 

@@ -236,7 +236,10 @@ def wait_for_copies(daemon: Client, stack: str, *, quiet: bool) -> None:
     is_announced = quiet
     while missing := _missing_copies(daemon, stack):
         if time.monotonic() >= deadline:
-            text = f"no second node has a copy of {missing} yet: see `hivewire service inspect`"
+            text = (
+                f"no second node has a copy of {missing} yet: see `hivewire service inspect "
+                "SERVICE`"
+            )
             echo(f"warning: {text}", err=True)
             return
         if not is_announced:

@@ -169,7 +169,8 @@ def _roll_back(before: History, updated: set[str], failed: frozenset[str], *, qu
     for name in sorted(failed & history.state.specs.keys()):
         lines += (
             f"warning: {name} is back on the old value of secret {secret.text('SecretName')}, "
-            "until the next deployment or `hivewire secret update`"
+            f"until the next deployment or `hivewire secret update {secret.text('SecretName')} "
+            "FILE`"
             for secret in history.state.specs[name].items(f"{CONTAINER}.Secrets")
             if secret.text("SecretID") in retired
         )

@@ -41,9 +41,9 @@ _FILE_NAME = re.compile(
 _ON_NODE = "node.id=="
 _MISSING = "it does not exist. Create it, or use a named volume"
 _UNUSED = (
-    "the local files are not used. Copy them in with `hivewire cp`. To give up the volume's files "
-    "and ship these instead, scale the service to 0, run `hivewire volume release`, deploy once "
-    "without this mount, and add it again with `:ro`"
+    "the local files are not used. Copy them in with `hivewire cp PATH SERVICE:PATH`. To give up "
+    "the volume's files and ship these instead, scale the service to 0, run `hivewire volume "
+    "release {volume}`, deploy once without this mount, and add it again with `:ro`"
 )
 _REMEDY = (
     "copy it to a node and mount that absolute path, build it into an image, or use a named volume "
@@ -276,9 +276,9 @@ def _check_is_not_data(use: _Use) -> None:
         if _is_writable(use) and is_below(f"{use.target}/", path):
             raise use.error(
                 f"the image stores data in {path}, and shipped files are read-only. Use a named "
-                "volume, and copy the files into it with `hivewire cp`. A single file can be a "
-                "secret with the `uid` of the image's user. If the service neither writes to it "
-                "nor changes its owner, add `:ro`"
+                "volume, and copy the files into it with `hivewire cp PATH SERVICE:PATH`. A single "
+                "file can be a secret with the `uid` of the image's user. If the service neither "
+                "writes to it nor changes its owner, add `:ro`"
             )
 
 
@@ -297,7 +297,8 @@ def _apply(use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper) -
     if storage.kind == "volume":
         use.mount.pop("BindOptions", None)
         use.mount.update(non_empty(VolumeOptions=storage.volume_options))
-        unused = f", as before: {_UNUSED}" if local.files or local.obstacle else ""
+        remedy = _UNUSED.format(volume=storage.source)
+        unused = f", as before: {remedy}" if local.files or local.obstacle else ""
         yield f"{subject} is the volume {storage.source}{unused}"
     elif storage.node:
         _tie_to_node(use.spec, storage.node)

@@ -80,8 +80,7 @@ def check_rows_leave_a_machine(world: World, *, is_stack_removed: bool) -> None:
     with ssh_to(shop.cluster["w1"]):
         refusal = m1.hivewire("machine rm w1", status=1)
         assert ("of removed services" in refusal) is is_stack_removed
-        move = Remedy(refusal).command("hivewire volume move").removeprefix("hivewire ")
-        m1.hivewire(f"{move} shop_data m1")
+        Remedy(refusal).run(m1, "volume move", VOLUME="shop_data", NODE="m1")
         assert "has left the cluster" in m1.hivewire("machine rm w1")
     shop.deploy("data:/data")
     assert (shop.path("/data") / "rows").read_text() == "precious"
@@ -150,10 +149,10 @@ def test_files_of_a_volume_are_given_up_for_shipped_ones(world: World) -> None:
 
     note = shop.deploy("./dags:/dags")
     assert (shop.path("/dags") / "a.py").read_text() == "stored"
-    assert "scale the service to 0, run `hivewire volume release`, deploy once without" in note
     (volume,) = re.findall(r"is the volume (\S+), as before", note)
+    assert f"service to 0, run `hivewire volume release {volume}`, deploy once without" in note
     shop.m1.hivewire("service scale shop_db=0")
-    shop.m1.hivewire(f"volume release --force {volume}")
+    Remedy(note).run(shop.m1, "volume release", stdin="y\n")
     shop.deploy()
     shop.deploy("./dags:/dags:ro")
     configs = shop.m1.get("/services/shop_db").items("Spec.TaskTemplate.ContainerSpec.Configs")

@@ -67,7 +67,8 @@ def _obstacle(daemon: Client, parent: str, task: JsonObject) -> str:
         return ""
     return (
         f"{parent} has an anonymous volume at {', '.join(sorted(paths))}, whose files no other "
-        "task can see. Use `hivewire exec`, or give the service a named volume there"
+        f"task can see. Use `hivewire exec {parent} COMMAND`, or give the service a named volume "
+        "there"
     )
 
 

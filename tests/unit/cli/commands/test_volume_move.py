@@ -82,7 +82,7 @@ async def test_move_reports_the_outcome_of_an_interrupted_commit(
 
     monkeypatch.setattr(shell.backend, "propose", interrupted)
     output = await shell.run("volume", "move", "data", "w1", code=code)
-    assert ("`hivewire swarm backup`" in output) == (committed is MoveStep.COMPLETE)
+    assert ("`hivewire swarm backup FILE`" in output) == (committed is MoveStep.COMPLETE)
     assert f"{stale} stale copy" in await shell.run(
         "volume", "ls", "--format={{.Node}} {{.Status}}"
     )
