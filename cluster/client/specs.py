@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import JOB_OF_LABEL
 from cluster.model.stack.purpose import Purpose, purpose_of
@@ -24,7 +26,10 @@ def bound_service(binding: JsonObject) -> str:
 
 def release_command(binding: JsonObject) -> str:
     """Return the command that gives up a bound volume, whose name other nodes may also have."""
-    return f"hivewire volume release {binding.text('Name')} --node {binding.text('NodeID')}"
+    return (
+        f"hivewire volume release {shlex.quote(binding.text('Name'))} --node "
+        f"{binding.text('NodeID')}"
+    )
 
 
 def is_job_spec(spec: JsonObject) -> bool:

@@ -16,6 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
+import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -528,10 +529,11 @@ class StatefulPlacement:
         node = self._snapshot.nodes.get(binding.node)
         text = f"volume {binding.volume} is on node "
         if node is None:
+            volume = shlex.quote(binding.volume)  # it may be a host path
             return (
                 f"{text}{binding.node_name}, which was removed: run `hivewire volume restore "
-                f"{binding.volume} --node NODE --from {binding.node} <FILE`, or `hivewire volume "
-                f"release {binding.volume} --node {binding.node}` to start with an empty volume"
+                f"{volume} --node NODE --from {binding.node} <FILE`, or `hivewire volume release "
+                f"{volume} --node {binding.node}` to start with an empty volume"
             )
         text += node_name(node)
         if node.state is not NodeState.READY:
