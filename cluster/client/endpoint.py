@@ -166,9 +166,10 @@ def _permission_remedy(path: Path) -> str:
     if group:
         return f"As root on that host, run `{add_user}`. Then log in again."
     return (
-        f"Only root can open the socket. As root on that host, run `groupadd -f hivewire && "
-        f'{add_user}`, set `socket-group = "hivewire"` in /etc/hivewire/config.toml, and run '
-        "`systemctl restart hivewire`. Then log in again. The group is equivalent to root."
+        "Only root can open the socket, so use sudo, or give this user access. As root on that "
+        f'host, run `groupadd -f hivewire && {add_user}`, set `socket-group = "hivewire"` in '
+        "/etc/hivewire/config.toml, and run `systemctl restart hivewire`. Then log in again. The "
+        "group is equivalent to root."
     )
 
 

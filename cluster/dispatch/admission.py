@@ -152,8 +152,9 @@ def check_ingress(snapshot: Snapshot, features: Collection[Feature]) -> None:
         spec.ingress and not spec.is_encrypted for spec in networks
     ):
         raise FailedPreconditionError(
-            "this node is rootless or behind NAT, so it supports only encrypted networks: "
-            "create the cluster with `hivewire swarm init --encrypt`"
+            "this node is rootless or behind NAT, so it supports only encrypted networks: create "
+            "the cluster with `hivewire swarm init --encrypt` or `hivewire machine init --encrypt "
+            "USER@HOST`"
         )
 
 
@@ -318,7 +319,7 @@ class Admission:
             raise ForbiddenError(
                 f"the certificate of node {identity.node} expired {expired_s / 3600:.1f} hours "
                 "ago: extend the grace period with `hivewire swarm update --cert-renewal-grace "
-                "DURATION`, or run `hivewire swarm leave --force` on the node and join again"
+                "DURATION`, or run `sudo hivewire swarm leave --force` on the node and join again"
             )
 
     def member(self, identity: PeerIdentity) -> Node:

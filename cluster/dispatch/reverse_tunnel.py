@@ -139,8 +139,8 @@ class NodeConnector:
                     return await self._through(manager, node)
             await asyncio.sleep(SEARCH_AGAIN_S)
         raise UnavailableError(
-            f"no manager can reach node {node}: check its state with `hivewire node ls`, and "
-            "run `hivewire doctor` on that host"
+            f"no manager can reach node {node}: check its state with `hivewire node ls`, and run "
+            "`sudo hivewire doctor` on that host"
         )
 
     async def _through(self, manager: ManagerAddress, node: NodeId) -> socket.socket:

@@ -91,8 +91,8 @@ def removal_advice(kept: Sequence[StoredImage]) -> str:
     ]
     others = f" and {len(kept) - len(largest)} more" if len(kept) > len(largest) else ""
     return (
-        f"Unused images that no pull restores were kept: {', '.join(shown)}{others}. To delete "
-        f"the named ones for good, run `hivewire image rm --force {' '.join(ids)}` on that node"
+        f"Unused images that no pull restores were kept: {', '.join(shown)}{others}. To delete the "
+        f"named ones for good, run `sudo hivewire image rm --force {' '.join(ids)}` on that node"
     )
 
 

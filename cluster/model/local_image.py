@@ -53,8 +53,8 @@ def unconfirmed_message(name: str, node: str) -> str:
     """Return the error for a service whose image has a tag that only an archive has chosen."""
     return (
         f"image {name} got its name from an archive, and might pose as another image. On {node}, "
-        f"run `hivewire image tag {name} {name}` to use the loaded image, or "
-        f"`hivewire image pull {name}` to use the registry's"
+        f"run `sudo hivewire image tag {name} {name}` to use the loaded image, or `sudo hivewire "
+        f"image pull {name}` to use the registry's"
     )
 
 

@@ -437,8 +437,8 @@ class RemovedNode:
     def error_message(self) -> str:
         """The error that a removed node gets when it contacts a manager, including the remedy."""
         return (
-            f"node {self.id} was removed from this cluster and cannot reconnect: run `swarm "
-            "leave --force` on that host, then join again as a new node"
+            f"node {self.id} was removed from this cluster and cannot reconnect: run `sudo "
+            "hivewire swarm leave --force` on that host, then join again as a new node"
         )
 
 

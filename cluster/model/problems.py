@@ -20,7 +20,7 @@ FRAGILE_MANAGER_COUNT = 2
 """The number of managers that tolerates no failure, and fails twice as often as one."""
 _LOGS = "Read `hivewire service logs {service}` and `hivewire service ps --no-trunc {service}`"
 _RESTORE_NODE = "Restore the node, or remove it"
-_BETWEEN = "in both directions between {node} and {subject}, and run `hivewire doctor` on both"
+_BETWEEN = "in both directions between {node} and {subject}, and run `sudo hivewire doctor` on both"
 _ACME = (
     "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service. For "
     "DNS validation, read the hook's output in the leader's log. `hivewire service update "
@@ -33,9 +33,9 @@ REMEDIES: Mapping[str, str] = {
         "deploy with --with-registry-auth"
     ),
     Reason.DISK_FULL: (
-        "Free space or inodes in the node's data root, or raise its quota: see `hivewire doctor` "
-        "and `docker system df` there. Unused pulled images are already deleted. `hivewire image "
-        "prune --all` also deletes the unused images that were loaded or built, for good"
+        "Free space or inodes in the node's data root, or raise its quota: see `sudo hivewire "
+        "doctor` there. Unused pulled images are already deleted. `sudo hivewire image prune "
+        "--all` on that node also deletes the unused images that were loaded or built, for good"
     ),
     Reason.STORAGE: (
         "The task starts by itself once its disk is back. `hivewire doctor` names the disk"
@@ -46,7 +46,9 @@ REMEDIES: Mapping[str, str] = {
         "start without its data. For new data, use a named volume"
     ),
     Reason.TIME_ZONE_FILE: "Remove this mount, and set TZ instead",
-    Reason.PORT: "Stop the program that `ss -lntup` shows on that node, or publish another port",
+    Reason.PORT: (
+        "Stop the program that `sudo ss -lntup` shows on that node, or publish another port"
+    ),
     Reason.NO_COMMAND: "Correct the command or entrypoint, or add the program to the image",
     Reason.NOT_EXECUTABLE: "Correct the command or entrypoint, or make the program executable",
     Reason.UNHEALTHY: (
@@ -130,9 +132,9 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "cannot apply its network configuration, so its tasks may not start or be reachable",
         (
-            "Read the error in the daemon's log on {node}, and run `hivewire doctor` there. If an "
-            "address is in use, stop the program that `ss -lnup` shows on the cluster's VXLAN or "
-            "WireGuard port"
+            "Read the error in the daemon's log on {node}, and run `sudo hivewire doctor` there. "
+            "If an address is in use, stop the program that `sudo ss -lnup` shows on the cluster's "
+            "VXLAN or WireGuard port"
         ),
     ),
     FaultKind.TASK_NETWORK_FAILED: (
@@ -151,12 +153,15 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.FIREWALL_BLOCKS: (
         WARNING,
         "has a firewall that drops task traffic, so published ports, HTTPS or egress may fail",
-        "Run `hivewire doctor` on {node}, and then the command that it prints for the firewall",
+        (
+            "Run `sudo hivewire doctor` on {node}, and then the command that it prints for the "
+            "firewall"
+        ),
     ),
     FaultKind.PORT_TAKEN: (
         WARNING,
         "does not serve published port {subject}, because it cannot bind the port on the host",
-        "Stop the program that `ss -lntup` shows for it on {node}, or publish another port",
+        "Stop the program that `sudo ss -lntup` shows for it on {node}, or publish another port",
     ),
     FaultKind.ADDRESS_HOOK_FAILED: (
         ERROR,
@@ -177,9 +182,9 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         (
             "Forward {gossip_port}/udp and {wireguard_port}/udp to {subject} under the same "
             "numbers, or connect both hosts to a VPN. If you forward them to a worker that "
-            "advertises a private address, also run `hivewire swarm join --advertise-addr PUBLIC "
-            "MANAGER` on it. If both share a LAN, allow these ports there. Meanwhile, the service "
-            "label hivewire.balance=zone keeps connections within each site"
+            "advertises a private address, also run `sudo hivewire swarm join --advertise-addr "
+            "PUBLIC MANAGER` on it. If both share a LAN, allow these ports there. Meanwhile, the "
+            "service label hivewire.balance=zone keeps connections within each site"
         ),
     ),
     FaultKind.VXLAN_BROKEN: (
@@ -228,9 +233,9 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "cannot take part in the cluster, because {subject} in its data root is damaged or missing",
         (
-            "Restore the file from a copy. Otherwise run `hivewire swarm leave --force` on {node}, "
-            "which stops its tasks, and join again; if it is the only manager, copy its data root "
-            "first, and run `hivewire swarm restore BACKUP` instead of joining"
+            "Restore the file from a copy. Otherwise run `sudo hivewire swarm leave --force` on "
+            "{node}, which stops its tasks, and join again; if it is the only manager, copy its "
+            "data root first, and run `sudo hivewire swarm restore BACKUP` instead of joining"
         ),
     ),
     FaultKind.GOSSIP_KEY_DAMAGED: (
@@ -243,16 +248,17 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "does not vote as a manager, because {subject} in its data root is damaged or missing",
         (
             "On another manager, run `hivewire node demote {node_id}` (without a quorum, after "
-            "`hivewire swarm init --force-new-cluster`), and once this problem is gone, `hivewire "
-            "node promote {node_id}`. If it is the only manager, copy its data root, then run "
-            "`hivewire swarm leave --force` and `hivewire swarm restore BACKUP`"
+            "`sudo hivewire swarm init --force-new-cluster` there), and once this problem is gone, "
+            "`hivewire node promote {node_id}`. If it is the only manager, copy its data root, "
+            "then run `sudo hivewire swarm leave --force` and `sudo hivewire swarm restore BACKUP` "
+            "on {node}"
         ),
     ),
     FaultKind.VOLUME_OPTIONS_LOST: (
         ERROR,
         "does not mount volume {subject}, whose options were lost when volumes.json was damaged",
         (
-            "On {node}, restore volumes.json from a copy, or run `hivewire volume create "
+            "On {node}, restore volumes.json from a copy, or run `sudo hivewire volume create "
             "{subject}` with the volume's original --opt and --label options, which keeps its data"
         ),
     ),
@@ -298,7 +304,10 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.DISK_READ_ONLY: (
         ERROR,
         "starts no tasks, because the file system of its data root is read-only",
-        "Drain {node}, look for disk errors with `dmesg`, then repair and remount the file system",
+        (
+            "Drain {node}, look for disk errors with `sudo dmesg`, then repair and remount the "
+            "file system"
+        ),
     ),
     # The file systems that tasks and settings use.
     FaultKind.STORAGE_MISSING: (
@@ -306,7 +315,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "starts no task that has its data in {subject}, because nothing is mounted there",
         (
             "On {node}, mount the disk at {subject}. Its tasks then start by themselves. To give "
-            "up the data on that disk and start without it, run `hivewire volume create "
+            "up the data on that disk and start without it, run `sudo hivewire volume create "
             "{subject}` there"
         ),
     ),
@@ -316,16 +325,16 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         (
             "On {node}, mount the original disk at {subject}. Or scale the service to 0, restore "
             "its files from a backup, and scale it up again. To give up that data and start empty, "
-            "run `hivewire volume create {subject}` there"
+            "run `sudo hivewire volume create {subject}` there"
         ),
     ),
     FaultKind.STORAGE_HUNG: (
         ERROR,
         "gets no response from the file system at {subject}",
         (
-            "Restore the server or the disk behind {subject} on {node}, where `dmesg` may show the "
-            "cause. Its users continue once it responds. If it has lost its connection for good, "
-            "mount it again"
+            "Restore the server or the disk behind {subject} on {node}, where `sudo dmesg` may "
+            "show the cause. Its users continue once it responds. If it has lost its connection "
+            "for good, mount it again"
         ),
     ),
     FaultKind.STORAGE_FULL: (
@@ -337,7 +346,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "cannot write to the file system at {subject}, which is read-only",
         (
-            "On {node}, look for disk errors with `dmesg`. Then stop the users of {subject}, "
+            "On {node}, look for disk errors with `sudo dmesg`. Then stop the users of {subject}, "
             "repair it and mount it again. If a service only reads it, make its mount read-only"
         ),
     ),
@@ -345,22 +354,22 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     FaultKind.NODE_CLONED: (
         ERROR,
         "has a clone, which was refused and starts nothing (original/clone: {subject})",
-        "Shut the clone down, or run `hivewire swarm leave --force` on it and join it again",
+        "Shut the clone down, or run `sudo hivewire swarm leave --force` on it and join it again",
     ),
     FaultKind.HOST_IS_COPY: (
         ERROR,
         "is a clone of the host at {subject}, so it starts nothing",
         (
-            "Run `hivewire swarm leave --force` here, and join as a new node. If the other host is "
-            "gone for good, run `hivewire node accept-host` instead"
+            "Run `sudo hivewire swarm leave --force` on the clone, and join as a new node. If the "
+            "other host is gone for good, run `sudo hivewire node accept-host` on the clone instead"
         ),
     ),
     FaultKind.HOST_CHANGED: (
         ERROR,
         "last ran on another machine at {subject}, so this may be a clone, and starts nothing",
         (
-            "If that machine is gone for good, run `hivewire node accept-host` here. Otherwise run "
-            "`hivewire swarm leave --force`, and join as a new node"
+            "If that machine is gone for good, run `sudo hivewire node accept-host` on {node}. "
+            "Otherwise run `sudo hivewire swarm leave --force` there, and join as a new node"
         ),
     ),
     # The node's addresses and membership.
@@ -368,8 +377,8 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "is a locked manager, so it does not vote and starts no tasks",
         (
-            "Run `hivewire swarm unlock` on {node} with the key that you saved. While the other "
-            "managers have a quorum, `hivewire swarm unlock-key` on one of them prints it"
+            "Run `sudo hivewire swarm unlock` on {node} with the key that you saved. While the "
+            "other managers have a quorum, `hivewire swarm unlock-key` on one of them prints it"
         ),
     ),
     # The host.
@@ -381,16 +390,18 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "knows no leader, so nothing is changed or replaced, and its view may be outdated",
         (
             "Start, unlock or reconnect a majority of the managers. If their addresses have "
-            "changed, run `hivewire swarm join ADDRESS` on {node} with another manager's. Only if "
-            "they are lost for good, run `hivewire swarm init --force-new-cluster`"
+            "changed, run `sudo hivewire swarm join ADDRESS` on {node} with another manager's. "
+            "Only if they are lost for good, run `sudo hivewire swarm init --force-new-cluster` on "
+            "{node}"
         ),
     ),
     "no-manager": (
         ERROR,
         "has no session with a manager, so it receives no changes and its view may be outdated",
         (
-            "Start or reconnect the managers. `hivewire doctor` on {node} tests their control "
-            "ports. If their addresses have changed, run `hivewire swarm join ADDRESS` on {node}"
+            "Start or reconnect the managers. `sudo hivewire doctor` on {node} tests their control "
+            "ports. If their addresses have changed, run `sudo hivewire swarm join ADDRESS` on "
+            "{node}"
         ),
     ),
     "two-managers": (
@@ -405,8 +416,8 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "is down",
         (
-            "Start the host and its daemon, and run `hivewire doctor` there. If it is gone for "
-            "good, run `hivewire node rm --force {node_id}`"
+            "Start the host and its daemon, and run `sudo hivewire doctor` there. If it is gone "
+            "for good, run `hivewire node rm --force {node_id}`"
         ),
     ),
     "node-unreachable": (
@@ -414,14 +425,14 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         "does not respond to gossip, so its replicas get no traffic",
         (
             "Start the host or its daemon, or restart a daemon that hangs. If both are running, "
-            "allow its gossip port (7946/tcp and 7946/udp by default), and run `hivewire doctor` "
-            "on {node}"
+            "allow its gossip port (7946/tcp and 7946/udp by default), and run `sudo hivewire "
+            "doctor` on {node}"
         ),
     ),
     "node-shut-down": (
         WARNING,
         "has stopped its tasks for a shutdown, and starts no others",
-        "Turn the host off, or run `hivewire node shutdown --cancel` on {node}",
+        "Turn the host off, or run `sudo hivewire node shutdown --cancel` on {node}",
     ),
     "daemon-stopped": (
         WARNING,
@@ -432,22 +443,22 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
         ERROR,
         "does not report to any manager, so it receives no tasks and its health is unknown",
         (
-            "Run `hivewire doctor` on {node} for the cause. It must be able to reach the managers' "
-            "control port (2377/tcp by default)"
+            "Run `sudo hivewire doctor` on {node} for the cause. It must be able to reach the "
+            "managers' control port (2377/tcp by default)"
         ),
     ),
     "manager-unreachable": (
         WARNING,
         "is a manager without a Raft connection, so the cluster tolerates fewer failures",
         (
-            "Start or unlock its daemon and run `hivewire doctor` there, or replace it after "
+            "Start or unlock its daemon and run `sudo hivewire doctor` there, or replace it after "
             "`hivewire node demote {node_id}`"
         ),
     ),
     "low-resources": (
         WARNING,
         "{shortages}",
-        "Run `hivewire doctor` on {node} for the usage and the fix",
+        "Run `sudo hivewire doctor` on {node} for the usage and the fix",
     ),
     "needs-encryption": (
         ERROR,
@@ -480,12 +491,12 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "haproxy-missing": (
         WARNING,
         "forwards routed hostnames to other nodes, because HAProxy is missing",
-        "Run `apt install haproxy` or the equivalent on {node}",
+        "Run `sudo apt install haproxy` or the equivalent on {node}",
     ),
     "haproxy-nowhere": (
         ERROR,
         "does not serve routed hostnames, because HAProxy is missing on all nodes",
-        "Run `apt install haproxy` or the equivalent on {node}",
+        "Run `sudo apt install haproxy` or the equivalent on {node}",
     ),
     "address-without-holder": (
         ERROR,
@@ -545,7 +556,7 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
     "replica-stuck": (
         ERROR,
         "cannot start {replica}: {error}",
-        "Fix that error. `hivewire doctor` on the task's node may show its cause",
+        "Fix that error. `sudo hivewire doctor` on the task's node may show its cause",
     ),
     "image-unavailable": (
         ERROR,
@@ -651,7 +662,7 @@ FAILS_REQUESTS = frozenset[str]({
 """The kinds with which a service fails its clients, although its replicas accept connections."""
 
 AWAIT_LEADER = "Restore the leader first. `hivewire doctor` then prints the remedy"
-_START_NODE = "Start the host and its daemon, and run `hivewire doctor` there"
+_START_NODE = "Start the host and its daemon, and run `sudo hivewire doctor` there"
 NODE_REMEDIES_WITHOUT_LEADER: Mapping[str, str] = {
     "node-down": _START_NODE,
     "manager-unreachable": _START_NODE,

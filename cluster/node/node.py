@@ -118,7 +118,7 @@ class Node:
         """Return warnings about missing programs, firewall rules and resource pressure."""
         warnings = await asyncio.to_thread(self._system.warnings)
         if shortages := describe_conditions(self._conditions):
-            warnings.append(f"this node {shortages}: see `hivewire doctor`")
+            warnings.append(f"this node {shortages}: see `sudo hivewire doctor` on it")
         return warnings
 
     def snapshot(self) -> Snapshot:

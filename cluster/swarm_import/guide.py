@@ -58,7 +58,7 @@ standard input:
 
     hivewire swarm join {join}
 
-Then run `hivewire doctor` on each node. If Docker's firewall rules block cluster traffic, it
+Then run `sudo hivewire doctor` on each node. If Docker's firewall rules block cluster traffic, it
 prints the command that allows it.
 
 ## 2. Export the secrets to secrets/

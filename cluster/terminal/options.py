@@ -59,8 +59,9 @@ def client(*, is_for_one_node: bool = False) -> Client:
     is_ambiguous = is_for_one_node and len(contexts.find(name).managers) > 1
     if is_ambiguous or command.command_path.endswith(_ONE_NODE):
         raise CliError(
-            f"this command changes one node, but context {name} selects any manager: name the "
-            "node with `--host ssh://USER@HOST`, or use `--context default` for this computer"
+            f"this command changes one node, but context {name} selects any manager: run it with "
+            "sudo on that host, name the node with `--host ssh://USER@HOST`, or use `--context "
+            "default` for this computer"
         )
     if "client" not in root.meta:
         root.meta["client"] = daemon = fallback.connect(name)

@@ -516,7 +516,8 @@ class Catalog:
                 f"volume {name} was moved to another node, which a restored cluster does not know. "
                 f"Scale the service to 0, and run `hivewire volume export {name} --from NODE "
                 f">FILE` and `hivewire volume restore {name} --node NODE <FILE` with that node. To "
-                f"start without that data, run `hivewire volume create {name}` on the task's node"
+                f"start without that data, run `sudo hivewire volume create {name}` on the task's "
+                "node"
             )
         if self._is_lost(name):
             raise self.lost_error(name)
@@ -524,8 +525,8 @@ class Catalog:
     def lost_error(self, name: str) -> ConflictError:
         """Return the error for a volume whose directory is missing."""
         return ConflictError(
-            f"the directory of volume {name} is missing: put {self.data(name)} back or, to "
-            f"start without its data, run `hivewire volume create {name}` on the task's node"
+            f"the directory of volume {name} is missing: put {self.data(name)} back or, to start "
+            f"without its data, run `sudo hivewire volume create {name}` on the task's node"
         )
 
     def _use(self, requested: VolumeRequest, held: VolumeRef | None) -> VolumeRef:
@@ -650,8 +651,8 @@ class Catalog:
         if self._is_frozen or impostor or (volume and volume.is_unknown):
             path = impostor or self._path
             raise ConflictError(
-                f"failed to use volume {name or 'on this node'}: {path} was damaged; "
-                "`hivewire doctor` shows the remedy"
+                f"failed to use volume {name or 'on this node'}: {path} was damaged; `sudo "
+                "hivewire doctor` on its node shows the remedy"
             )
 
     def _write(self, volumes: list[Volume]) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 VERSION_MIN = (2, 4, 14)
 """The version of Ubuntu 22.04. Earlier ones may lack `option idle-close-on-response`."""
-INSTALL_COMMAND = "`apt install haproxy` or `dnf install haproxy`"
+INSTALL_COMMAND = "`sudo apt install haproxy` or `sudo dnf install haproxy`"
 _SYSTEM_DIRECTORIES = ("/usr/local/sbin", "/usr/sbin", "/sbin")
 """Searched after PATH, which lacks them for users other than root."""
 _VERSION = re.compile(rb"HA-?Proxy version (\d+)\.(\d+)(?:\.(\d+))?")

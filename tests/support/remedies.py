@@ -29,8 +29,11 @@ class Remedy:
     text: str
 
     def command(self, start: str, **placeholders: object) -> str:
-        """Return the first quoted command with this start, and fill in placeholders like `FILE`."""
-        quoted: list[str] = re.findall(r"`([^`]+)`", self.text)
+        """Return the first quoted command with this start, and fill in placeholders like `FILE`.
+
+        A leading `sudo` is dropped, because the tests' hosts run commands as root.
+        """
+        quoted: list[str] = re.findall(r"`(?:sudo )?([^`]+)`", self.text)
         command = next((it for it in quoted if it.startswith(start)), None)
         assert command is not None, f"no `{start}` in: {self.text}"
         for name, value in placeholders.items():

@@ -6,6 +6,7 @@ import re
 import subprocess
 from itertools import takewhile
 
+from cluster.model.problems import KINDS, REMEDIES
 from tests.support.prerequisites import DOCKER, requires
 from tests.unit.advice import (
     QUOTED,
@@ -20,6 +21,12 @@ INSTRUCTION = re.compile(
     r"`(?:sudo )?(hivewire [a-z][^`]+)`"
 )
 """A command that the reader is told to run. `(see ...)` only refers to a command's help."""
+ON_A_HOST = re.compile(
+    r"`hivewire [^`]+` (?:there|here|on (?!a manager|one of them))"
+    r"|(?:[Rr]un|and|after) `hivewire (?:swarm (?:init|join|leave|restore|unlock)[ `]"
+    r"|node (?:accept-host|shutdown))[^`]*"
+)
+"""A command without `sudo` that must run on a certain host, where a context does not lead."""
 
 
 def advice(program: str) -> list[str]:
@@ -40,6 +47,17 @@ def test_instructions_have_all_required_arguments() -> None:
     assert {it: error for it in sorted(commands) if (error := usage_error(it))} == {}
 
 
+def test_commands_for_one_host_use_sudo() -> None:
+    """`hivewire machine` gives the SSH user access to the daemon only on managers."""
+    assert [found for text in source_strings() for found in ON_A_HOST.findall(text)] == []
+
+
+def test_problems_need_no_docker_cli() -> None:
+    """The package installs none, and it would not use the saved context."""
+    remedies = [*REMEDIES.values(), *(remedy for _, _, remedy in KINDS.values())]
+    assert [it for it in remedies if "`docker " in it] == []
+
+
 @requires(DOCKER)
 def test_recommended_docker_commands_exist() -> None:
     for command in advice("docker"):
@@ -50,5 +68,5 @@ def test_recommended_docker_commands_exist() -> None:
 
 
 def test_scan_finds_known_recommendations() -> None:
-    assert "docker node demote" in advice("docker")
+    assert "docker node promote" in advice("docker")
     assert "hivewire swarm init --encrypt" in advice("hivewire")

@@ -46,11 +46,13 @@ PAUSE_FACTOR = 40
 This limits the dashboard's CPU usage. The pause is at most `POLL_S`.
 """
 _STATE_NOTICES = {
-    LocalState.INACTIVE: "This node is not in a cluster. Run `hivewire swarm init` to create one.",
+    LocalState.INACTIVE: (
+        "This node is not in a cluster. Run `sudo hivewire swarm init` on it to create one."
+    ),
     LocalState.JOINING: "This node is joining a cluster.",
     LocalState.PENDING: "This node is starting.",
     LocalState.LEAVING: "This node is leaving its cluster.",
-    LocalState.LOCKED: "This manager is locked. Run `hivewire swarm unlock` to unlock it.",
+    LocalState.LOCKED: "This manager is locked. Run `sudo hivewire swarm unlock` on it.",
 }
 _WORKER_NOTICE = (
     "This node is a worker. It shows only its own tasks and traffic, and the replicas in its "

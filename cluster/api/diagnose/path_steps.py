@@ -247,7 +247,7 @@ def _connection_remedy(case: Case, address: str) -> str:
             f"Repeat the command for {address}, which does not belong to {case.destination.name}."
         )
     node = case.node_name(case.source)
-    return f"The replicas are reachable directly. Run `hivewire doctor` on node {node}."
+    return f"The replicas are reachable directly. Run `sudo hivewire doctor` on node {node}."
 
 
 def _external_remedy(case: Case, address: str) -> str:

@@ -151,8 +151,8 @@ def _check_dns(case: Case, evidence: Evidence) -> Step:
     if probe.dns is None:
         node = case.node_name(source)
         remedy = (
-            f"Run `hivewire doctor` on node {node}, and check its daemon log for errors of the DNS "
-            "sidecar. A task with NET_ADMIN may also have blocked 127.0.0.11 itself."
+            f"Run `sudo hivewire doctor` on node {node}, and check its daemon log for errors of "
+            "the DNS sidecar. A task with NET_ADMIN may also have blocked 127.0.0.11 itself."
         )
         return Step("dns", _FAILED, "the resolver at 127.0.0.11 does not respond", remedy)
     return _check_answer(case, evidence, probe.dns, expected)
@@ -291,7 +291,8 @@ def _not_serving(case: Case, evidence: Evidence, text: str) -> tuple[str, str]:
             return f"{text}: it gets no endpoint records from node {case.node_name(task)}", finding
     remedy = (
         f"The endpoint records on node {node} are out of date, or the replicas are unhealthy or "
-        f"stopping. See `hivewire service ps SERVICE`, and run `hivewire doctor` on node {node}."
+        "stopping. See `hivewire service ps SERVICE`, and run `sudo hivewire doctor` on node "
+        f"{node}."
     )
     return text, remedy
 
@@ -350,11 +351,13 @@ def _attach_remedy(case: Case, task: Task, network: str) -> str:
     name = task.service_name
     if task.guest is not None:
         return (
-            f"On node {case.node_name(task)}, run `hivewire network attach {network} --name NAME` "
-            "with the guest's option --netns, --host, --tap or --wireguard."
+            f"On node {case.node_name(task)}, run `sudo hivewire network attach {network} --name "
+            "NAME` with the guest's option --netns, --host, --tap or --wireguard."
         )
     if is_standalone(task):
-        return f"Run `hivewire network connect {network} {name}`."
+        return (
+            f"On node {case.node_name(task)}, run `sudo hivewire network connect {network} {name}`."
+        )
     service = case.snapshot.services.get(task.service)
     if service is None or STACK_LABEL not in service.spec.labels:
         return f"Run `hivewire service update --network-add {network} {name}`."

@@ -96,8 +96,8 @@ def read_init(body: Json) -> InitRequest:
     # A new cluster has a new root anyway, which is all that `ForceRotate` asks for.
     if read_ca_rotation(request.fields("Spec").raw(), spec) is not None:
         raise UnimplementedError(
-            "setting the root CA during init is not supported: initialize the cluster, then "
-            "run `docker swarm ca --rotate`"
+            "setting the root CA during init is not supported: initialize the cluster, then run "
+            "`hivewire swarm ca --rotate`"
         )
     return InitRequest(
         listen_address=_listen_address(request),

@@ -182,8 +182,8 @@ async def _permit(backend: LocalNode, name: str) -> RemovalPermit:
         raise
     except ClusterError as error:
         raise UnavailableError(
-            f"failed to check with the managers whether a service uses volume {name}: "
-            f"{error}. To delete it anyway, run `hivewire volume rm --offline {name}`"
+            f"failed to check with the managers whether a service uses volume {name}: {error}. To "
+            f"delete it anyway, run `sudo hivewire volume rm --offline {name}` on its node"
         ) from error
 
 

@@ -112,7 +112,7 @@ ACCEPT_HOST = Rule(
 PRUNE = Rule(
     {"POST": "/containers/prune /images/prune /networks/prune /volumes/prune"},
     _INFORMED,
-    _UNINFORMED + ". To free space anyway, remove images with `docker rmi --force`",
+    _UNINFORMED + ". To free space anyway, remove images with `hivewire image rm --force IMAGE`",
 )
 REMOVE_IMAGE = Rule(
     {"DELETE": "/images/*"},
@@ -123,7 +123,7 @@ REMOVE_IMAGE = Rule(
 REMOVE_VOLUME = Rule(
     {"DELETE": "/volumes/{id}"},
     [*_INFORMED, ActiveState.NO_QUORUM],  # the handler waits for an election
-    _UNINFORMED + ". To delete the volume anyway, run `hivewire volume rm --offline NAME`",
+    _UNINFORMED + ". To delete it anyway, run `sudo hivewire volume rm --offline NAME` on its node",
     override="offline",
 )
 CHANGE_NODE = Rule(

@@ -224,9 +224,8 @@ def _updated(
     if (parsed := read_ca_rotation(body, cluster.spec)) is not None:
         if next_ca is not None:
             raise FailedPreconditionError(
-                "a root CA rotation is already in progress. If a node that is down is "
-                "blocking it, wait for that node or remove it with `docker node rm "
-                "--force`"
+                "a root CA rotation is already in progress. If a node that is down is blocking it, "
+                "wait for that node or remove it with `hivewire node rm --force NODE`"
             )
         next_ca = next_root(parsed.certificate, parsed.key, backend.now())
     unlock_key = cluster.unlock_key

@@ -42,8 +42,8 @@ from cluster.terminal.values import duration_ns, key_values
 
 _IN_A_CLUSTER = (
     "the host is already in a cluster, and was not changed. Connect to that cluster with `hivewire "
-    "context create NAME ssh://USER@MANAGER`, or run `hivewire swarm leave --force` on the host, "
-    "which stops its tasks"
+    "context create NAME ssh://USER@MANAGER`, or run `sudo hivewire swarm leave --force` on the "
+    "host, which stops its tasks"
 )
 _NOT_REMOVED = "the host reports no membership, so no node was removed: check `hivewire node ls`"
 

@@ -450,8 +450,8 @@ def _print_unlock_key(daemon: Client) -> None:
     if not key:
         raise CliError("no unlock key is set: create one with `hivewire swarm update --autolock`")
     echo(
-        "To unlock a manager after it restarts, run `hivewire swarm unlock` and provide this key:"
-        f"\n\n{key}"
+        "To unlock a manager after it restarts, run `sudo hivewire swarm unlock` on it and provide "
+        f"this key:\n\n{key}"
     )
 
 
@@ -519,6 +519,6 @@ def _print_join_command(daemon: Client, role: str) -> None:
     token = daemon.get("/swarm").text(f"JoinTokens.{role.capitalize()}")
     node_id = daemon.get("/info").text("Swarm.NodeID")
     address = daemon.get(f"/nodes/{segment(node_id)}").text("ManagerStatus.Addr")
-    echo(f"To add a {role} to this swarm, run the following command:\n")
+    echo(f"To add a {role} to this swarm, run the following command on it, usually as root:\n")
     # Pass the token on stdin, because other users of the host can read arguments with ps(1).
     echo(f"    echo {token} | hivewire swarm join --token - {shlex.quote(address)}\n")

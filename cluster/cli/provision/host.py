@@ -272,7 +272,7 @@ def membership(remote: RemoteShell) -> JsonObject:
     swarm = _parse(remote, output).at("Swarm")
     if swarm.text("LocalNodeState") == "locked":
         raise remote.failure(
-            "the manager is locked: run `hivewire swarm unlock` on it, then try again"
+            "the manager is locked: run `sudo hivewire swarm unlock` on it, then try again"
         )
     return swarm
 

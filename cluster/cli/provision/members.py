@@ -44,8 +44,8 @@ def node_of(daemon: Client, remote: RemoteShell) -> str:
         return ""
     if node not in node_ids(daemon):
         raise remote.failure(
-            "the host is in another cluster, or was removed from this one. Run "
-            "`hivewire swarm leave --force` on it, which also stops its tasks"
+            "the host is in another cluster, or was removed from this one. Run `sudo hivewire "
+            "swarm leave --force` on it, which also stops its tasks"
         )
     return node
 
@@ -153,7 +153,7 @@ def unready(daemon: Client, remote: RemoteShell, node: str) -> str:
     state = host.membership(remote).text("LocalNodeState")
     if state == "active":
         state = inspect(daemon, node).text("Status.State")
-    return "" if state == "ready" else f"the node is {state}: run `hivewire doctor` on it"
+    return "" if state == "ready" else f"the node is {state}: run `sudo hivewire doctor` on it"
 
 
 def _check_links(daemon: Client, remote: RemoteShell) -> list[JsonObject]:
@@ -220,7 +220,7 @@ def set_role(daemon: Client, remote: RemoteShell, node: str, role: str) -> None:
     def unchanged() -> str:
         votes = inspect(daemon, node).text("ManagerStatus.Reachability")
         is_done = votes == "reachable" if role == "manager" else not votes
-        return "" if is_done else f"the node is not a {role} yet: run `hivewire doctor` on it"
+        return "" if is_done else f"the node is not a {role} yet: run `sudo hivewire doctor` on it"
 
     if inspect(daemon, node).text("Spec.Role") != role:
         update(daemon, node, Role=role)

@@ -133,8 +133,8 @@ def diagnose_session(session: ClientStats) -> CheckResult:
         return "managers", Severity.OK, "connecting to a manager"
     text = (
         f"not connected to any manager; existing tasks keep running: {session.last_error}. Start "
-        "or reconnect the managers. If their addresses have changed, run `hivewire swarm join "
-        "ADDRESS` with a new one"
+        "or reconnect the managers. If their addresses have changed, run `sudo hivewire swarm join "
+        "ADDRESS` on this node with a new one"
     )
     return "managers", Severity.ERROR, text
 
@@ -217,10 +217,9 @@ def diagnose_path(
         )
     else:
         text = (
-            "no reply through the VXLAN tunnel, so overlay networks and published ports "
-            "cannot reach this node. "
-            f"On both hosts, {_firewall_hint(node, 'udp', port)}, and allow ICMP echo. "
-            "`hivewire doctor` on that host may identify the rule that drops the packets"
+            "no reply through the VXLAN tunnel, so overlay networks and published ports cannot "
+            f"reach this node. On both hosts, {_firewall_hint(node, 'udp', port)}, and allow ICMP "
+            "echo. `sudo hivewire doctor` on that host may identify the rule that drops the packets"
         )
     return [("data", Severity.ERROR, text)]
 
@@ -251,7 +250,10 @@ def _firewall_hint(node: NodeInfo, protocol: str, port: int) -> str:
     program = "ip6tables" if ":" in node.address else "iptables"
     command = f"{program} -I INPUT -p {protocol} --dport {port} -j ACCEPT"
     name = f"{port}/{protocol}"
-    return f"allow {name} in the firewall, for example with `{command}` or `ufw allow {name}`"
+    return (
+        f"allow {name} in the firewall, for example with `sudo {command}` or `sudo ufw allow "
+        f"{name}`"
+    )
 
 
 async def _wait_for_session(agent: Agent) -> ClientStats:

@@ -143,12 +143,12 @@ def surprises(probes: Mapping[Probe, bool], denied: Container[Probe]) -> Iterato
         names = ", ".join(ports[:PORTS_SHOWN_MAX]) + (", ..." if ports[PORTS_SHOWN_MAX:] else "")
         if is_forwarded:
             yield (
-                f"the firewall denies {names}, but IPv{version} clients bypass its input rules. "
-                "To close a port, set the service label hivewire.port.PORT.from. If it is meant to "
-                f"be public, allow it, as with `ufw allow {ports[0]}`"
+                f"the firewall denies {names}, but IPv{version} clients bypass its input rules. To "
+                "close a port, set the service label hivewire.port.PORT.from. If it is meant to be "
+                f"public, allow it, as with `sudo ufw allow {ports[0]}`"
             )
         else:
             yield (
                 f"the firewall blocks IPv{version} clients of {names}: allow each port, as with "
-                f"`ufw allow {ports[0]}`"
+                f"`sudo ufw allow {ports[0]}`"
             )

@@ -276,7 +276,8 @@ def choose_gateway_pool(
     if not free:
         raise InvalidArgumentError(
             "every default gateway address pool overlaps a network of this host: specify a free "
-            f"/{GATEWAY_POOL_PREFIX_LENGTH} with `hivewire swarm init --gateway-addr-pool CIDR`"
+            f"/{GATEWAY_POOL_PREFIX_LENGTH} with `sudo hivewire swarm init --gateway-addr-pool "
+            "CIDR` on it"
         )
     return str(free[0])
 

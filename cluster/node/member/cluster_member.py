@@ -64,7 +64,7 @@ _SESSIONS_POLL_S = 0.05
 ADMISSION_TIMEOUT_S = 20.0
 """Maximum wait for an accepted host to start, which first completes its current challenge."""
 ADMISSION_POLL_S = 0.05
-HELD = "this host may be a clone of its node, and starts nothing: run `hivewire doctor`"
+HELD = "this host may be a clone of its node, and starts nothing: run `sudo hivewire doctor` on it"
 
 
 class ClusterMember:
@@ -302,7 +302,9 @@ class ClusterMember:
         """
         await poll_until(lambda: self.agent is not None, ADMISSION_TIMEOUT_S, ADMISSION_POLL_S)
         if self.agent is None or self._is_leaving:
-            raise UnavailableError("this host has not started its node: see `hivewire doctor`")
+            raise UnavailableError(
+                "this host has not started its node: see `sudo hivewire doctor` on it"
+            )
         state_file.save(self._config.data_root, self.record)
 
     async def backup(self) -> bytes:
@@ -390,7 +392,9 @@ class ClusterMember:
 
         def hold() -> None:
             if not self.error:
-                logger.error("this host may be a clone, starting nothing: see `hivewire doctor`")
+                logger.error(
+                    "this host may be a clone, starting nothing: see `sudo hivewire doctor` on it"
+                )
             self.error = HELD
             self.started.set()
 
@@ -430,8 +434,8 @@ class ClusterMember:
         """Stop all tasks and the manager once this node has been removed from the cluster."""
         await agent.client.removed.wait()
         self.error = (
-            "this node was removed from the swarm: run `docker swarm leave --force`, then join "
-            "again"
+            "this node was removed from the swarm: run `sudo hivewire swarm leave --force` on it, "
+            "then join again"
         )
         logger.error("removed from the cluster, stopping all tasks: node=%s", self.record.node)
         await agent.leave()

@@ -151,8 +151,9 @@ def _describe(sample: ResourceSample) -> str:
 def _remedy(condition: Condition, limit: int) -> str:
     if condition is Condition.DISK_PRESSURE:
         return (
-            "New replicas are not scheduled here. Free space in the data root: see "
-            "`docker system df`. `hivewire image prune --all` deletes the unused images"
+            "New replicas are not scheduled here. Free space in the data root. On that host, `sudo "
+            "hivewire image ls` lists the images, and `sudo hivewire image prune --all` deletes "
+            "the unused ones"
         )
     if condition is Condition.CONNTRACK_PRESSURE:
         settings = f"{tables.CONNTRACK_LIMIT}={limit * 2}"

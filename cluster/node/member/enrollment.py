@@ -72,7 +72,8 @@ class Enrollment:
         if addresses.is_ipv6(address) and not request.encrypts_networks:
             raise InvalidArgumentError(
                 f"advertise address {address} is IPv6, over which only encrypted networks are "
-                "supported: create the cluster with `hivewire swarm init --encrypt`"
+                "supported: create the cluster with `hivewire swarm init --encrypt` or `hivewire "
+                "machine init --encrypt USER@HOST`"
             )
         addresses.check_port_free(*listen, protocol="tcp")
         self._check_gossip_port(address)
@@ -172,9 +173,10 @@ class Enrollment:
         listen = addresses.listen_for(listen, address)
         if not response.is_ingress_encrypted and addresses.is_behind_nat(address, interfaces):
             raise InvalidArgumentError(
-                f"the managers see this host at {response.address}, which is not on any of "
-                "its interfaces: a node behind NAT supports only encrypted networks, so "
-                "create the cluster with `hivewire swarm init --encrypt`"
+                f"the managers see this host at {response.address}, which is not on any of its "
+                "interfaces: a node behind NAT supports only encrypted networks, so create the "
+                "cluster with `hivewire swarm init --encrypt` or `hivewire machine init --encrypt "
+                "USER@HOST`"
             )
         self._check_gossip_port(address)
         self._check_data_port(address, response.data_path_port, response.encrypted_path_port)

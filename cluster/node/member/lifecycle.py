@@ -125,7 +125,7 @@ class MembershipLifecycle:
                 continue
             if record is None or self._keystore.is_locked:
                 if record is not None:
-                    logger.warning("this manager is locked: run `docker swarm unlock`")
+                    logger.warning("this manager is locked: run `sudo hivewire swarm unlock`")
                     self._board.set("lock", [Fault(FaultKind.MANAGER_LOCKED)])
                 self._locked = record
                 self._restarting = None
@@ -346,9 +346,9 @@ class MembershipLifecycle:
             raise FailedPreconditionError(NOTHING_TO_RECOVER)
         if member.manager is not None and await member.manager.has_quorum_with_peers():
             raise FailedPreconditionError(
-                "--force-new-cluster is not needed, because a majority of managers is "
-                "reachable: use `docker node demote` to demote a manager, or `docker node rm "
-                "--force` to remove a dead one"
+                "--force-new-cluster is not needed, because a majority of managers is reachable: "
+                "use `hivewire node demote NODE` to demote a manager, or `hivewire node rm --force "
+                "NODE` to remove a dead one"
             )
 
         record = addresses.move(member.record, request, self._system.addresses())

@@ -152,8 +152,8 @@ def pause_if_volumes_are_missing(
     changes.append(PutNode(replace(node, spec=spec)))
     logger.error(
         (
-            "node paused because volumes are missing after the restore; restore their data, "
-            "then run `docker node update --availability active NODE`: volumes=%s"
+            "node paused because volumes are missing after the restore; restore their data, then "
+            "run `hivewire node update --availability active NODE`: volumes=%s"
         ),
         ",".join(missing),
     )

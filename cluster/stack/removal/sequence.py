@@ -142,8 +142,8 @@ class _StoppingTasks:
                 if waited_s > grace_s + STOP_MARGIN_S:
                     self._overdue.add(task.text("ID"))
                     yield (
-                        f"task {task.text('ID')} did not stop within {waited_s:.0f} s: run "
-                        f"`hivewire doctor` on node {task.text('NodeID')}"
+                        f"task {task.text('ID')} did not stop within {waited_s:.0f} s: run `sudo "
+                        f"hivewire doctor` on node {task.text('NodeID')}"
                     )
             time.sleep(POLL_PERIOD_S)
 

@@ -93,7 +93,7 @@ def test_removed_node_stays_excluded_until_it_rejoins(cluster: AnyCluster) -> No
     # The real daemon restarts with the state that it had when it was killed.
     wait_until("w1 has stopped its tasks", lambda: not w1.task_ids())
     error = w1.get("/info").text("Swarm.Error")
-    assert "was removed from the swarm: run `docker swarm leave --force`" in error
+    assert "was removed from the swarm: run `sudo hivewire swarm leave --force`" in error
     wait_until("w1 has left gossip", lambda: members(w1)[gone] == "left", seconds=PROMPT_S)
     check_node_is_excluded(cluster, gone)
 

@@ -78,5 +78,5 @@ def test_printed_command_frees_the_space_of_unused_images(lab: Lab) -> None:
     with w1.disk_filled(free_share=0.09), remedied(m1, "low-resources") as pointer:
         assert "DiskPressure" in pointer.run(w1, "doctor", status=1)
         remedy = wait_for_remedy(w1, "disk")
-        assert "Images" in w1.docker(remedy.command("docker").removeprefix("docker "))
+        assert "redis" in remedy.run(w1, "image ls")
         assert "redis" in remedy.run(w1, "image prune", stdin="y\n")

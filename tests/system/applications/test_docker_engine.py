@@ -157,7 +157,7 @@ def test_managers_show_a_drop_by_interface(lab: Lab, engine: DockerEngine) -> No
     wait_until_ended(m1, "firewall-blocks")
     w1.run("iptables-nft -I DOCKER-USER -i eth0 ! -s 198.51.100.7 -j DROP")
     assert not lab.answers(w1, 8080)
-    with remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"):
+    with remedied(m1, "firewall-blocks", "Run `sudo hivewire doctor` on w1"):
         remedy = wait_for_remedy(w1, "firewall", "clients of 8080/tcp")
         w1.run(remedy.text.partition("As root: ")[2])
     wait_for_traffic(lab)
@@ -169,7 +169,7 @@ def test_managers_show_a_drop_of_all_packets(lab: Lab, engine: DockerEngine) -> 
     m1, w1 = lab.nodes
     engine.start()
     w1.run("iptables-nft -I DOCKER-USER -j REJECT")
-    with remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"):
+    with remedied(m1, "firewall-blocks", "Run `sudo hivewire doctor` on w1"):
         assert "firewall" in m1.hivewire("service ls")
         assert "firewall" in m1.hivewire("node ls")
         w1.run(wait_for_remedy(w1, "firewall").text.partition("As root: ")[2])

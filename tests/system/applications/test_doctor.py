@@ -75,7 +75,7 @@ def test_doctor_names_tailscales_rule_and_a_remedy(lab: Lab, install: str, table
 def test_managers_show_tailscales_rule(lab: Lab) -> None:
     w1 = lab["w1"]
     w1.run(f"ip link add tailscale0 type bridge; {IPTABLES}")
-    with remedied(lab["m1"], "firewall-blocks", "Run `hivewire doctor` on w1"):
+    with remedied(lab["m1"], "firewall-blocks", "Run `sudo hivewire doctor` on w1"):
         w1.run(wait_for_remedy(w1, "firewall", RULE).text.partition("as root: ")[2])
     w1.run("ip link del tailscale0; nft delete table ip filter")
 

@@ -47,7 +47,7 @@ def test_ufw_admits_the_cluster(lab: Lab) -> None:
     wait_until_ended(m1, "data")
     assert not lab.answers(w1, 8080)
     with (
-        remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"),
+        remedied(m1, "firewall-blocks", "Run `sudo hivewire doctor` on w1"),
         remedied(w1, "firewall", "ufw drops forwarded packets") as forwarding,
         remedied(w1, "firewall", "the firewall denies 8080/tcp") as bypass,
     ):

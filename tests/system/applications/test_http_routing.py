@@ -282,7 +282,7 @@ def test_node_without_haproxy_is_reported_and_forwards(cluster: Cluster) -> None
     wait_until("w2 reports that HAProxy is missing", lambda: not has_haproxy())
     wait_for_metric(w2, "hivewire_haproxy_missing 1")
     assert b"HAProxy is missing" in m1.api.call("GET", "/hivewire/doctor")
-    with pytest.raises(AssertionError, match="not installed on w2: run `apt install haproxy`"):
+    with pytest.raises(AssertionError, match="not installed on w2: run `sudo apt install haproxy`"):
         cluster.create("late", "app.shop.test/late")
     cluster.wait("app.shop.test/api", "api")
     assert cluster.get("app.shop.test/api", node="w2").echo["x-forwarded-for"] == GATEWAY

@@ -85,7 +85,7 @@ def test_managers_show_input_rules_that_block_https(lab: Lab) -> None:
     wait_until("the proxy answers", lambda: answer(w1.address, 80))
     w1.run(FIREWALL)
     assert not answer(w1.address, 80)
-    with remedied(m1, "firewall-blocks", "Run `hivewire doctor` on w1"):
+    with remedied(m1, "firewall-blocks", "Run `sudo hivewire doctor` on w1"):
         wait_for_remedy(w1, "firewall", "clients of 443/tcp, 80/tcp: allow each port")
         w1.run("nft add rule inet host input tcp dport '{ 80, 443 }' accept")
     assert answer(w1.address, 80)

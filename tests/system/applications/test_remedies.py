@@ -160,9 +160,9 @@ def test_haproxy_is_installed(lab: Lab) -> None:
     copies = m1.run("realpath $(PATH=$PATH:/usr/sbin which -a haproxy) | sort -u").split()
     for node in lab.nodes:
         node.run("; ".join(f"mount --bind /dev/null {path}" for path in copies))
-    wait_for_remedy(m1, "haproxy-nowhere", "`apt install haproxy` or the equivalent on m1")
+    wait_for_remedy(m1, "haproxy-nowhere", "`sudo apt install haproxy` or the equivalent on m1")
     m1.run(f"umount {' '.join(copies)}")
-    with remedied(m1, "haproxy-missing", "`apt install haproxy` or the equivalent on w1"):
+    with remedied(m1, "haproxy-missing", "`sudo apt install haproxy` or the equivalent on w1"):
         w1.run(f"umount {' '.join(copies)}")
     wait_until("the hostname is served", lambda: all(map(is_served, lab.nodes)))
 

@@ -290,7 +290,9 @@ async def test_join_is_rejected_with_the_key_of_a_removed_node(tmp_path: Path) -
     joined = await rivalry.admission.join(request, "192.0.2.9")
     await rivalry.world.propose(DeleteNode(joined.node, timestamp=NOW))
 
-    words = f"node {joined.node} was removed .*`swarm leave --force` .* then join again"
+    words = (
+        f"node {joined.node} was removed .*`sudo hivewire swarm leave --force` .* then join again"
+    )
     with pytest.raises(ForbiddenError, match=words):
         await rivalry.admission.join(request, "192.0.2.9")
     with pytest.raises(ForbiddenError, match=words):

@@ -419,7 +419,8 @@ async def test_removed_node_is_rejected_with_remedy(world: World, manager: Manag
     certified = world.certify(Role.MANAGER)
     await world.add_node(certified, Role.MANAGER)
     await world.propose(DeleteNode(certified.node, timestamp=real_clock()))
-    message = f"node {certified.node} was removed .*`swarm leave --force` .* then join again"
+    leave = "`sudo hivewire swarm leave --force`"
+    message = f"node {certified.node} was removed .*{leave} .* then join again"
     async with certified.peers() as peers:
         with pytest.raises(ForbiddenError, match=message):
             await peers.renew([manager.at], new_request().csr)

@@ -295,7 +295,8 @@ def test_slot_gets_its_outdated_copy_only_after_the_printed_command(tmp_path: Pa
     catalog.create("db", {}, {})
     (catalog.data("db") / "rows").write_text("outdated")
     catalog.set_departed("db", ["db.1"])
-    with pytest.raises(ConflictError, match="without that data, run `hivewire volume create db`"):
+    remedy = "without that data, run `sudo hivewire volume create db`"
+    with pytest.raises(ConflictError, match=remedy):
         catalog.attach("task", wanted)
     catalog.create("db", {}, {})
     catalog.attach("task", wanted)

@@ -70,7 +70,7 @@ class Daemon:
     def refusal(self, mount: Mount, *, is_bound: bool = True) -> tuple[FaultKind, str]:
         with pytest.raises(DiskUnavailableError) as raised:
             self.start(mount, is_bound=is_bound)
-        assert f"`hivewire volume create {raised.value.disk}`" in str(raised.value)
+        assert f"`sudo hivewire volume create {raised.value.disk}`" in str(raised.value)
         return raised.value.kind, raised.value.disk
 
     def monitor_until(self, *faults: Fault) -> None:

@@ -228,7 +228,8 @@ async def test_images_that_no_pull_restores_survive_a_full_disk(
 
     with pytest.raises(DiskFullError, match=f"file system at {store.directory}: no space left"):
         await pull("new", NEW)
-    assert "`hivewire image prune --all`" in await load(outside, docker_entries((["new:1"], [NEW])))
+    output = await load(outside, docker_entries((["new:1"], [NEW])))
+    assert "`sudo hivewire image prune --all`" in output
     assert tags(store) == {"running", "renamed", "mine", "loaded"}
     assert config_of([untagged]).digest in [image.id for image in store.stored()]
 
@@ -260,7 +261,7 @@ async def test_error_names_the_loaded_image_whose_removal_makes_room(
     leave_free(store, MIB)
     with pytest.raises(DiskFullError, match=r"were kept: big:\d \(12") as failure:
         await pull("new", NEW)
-    (image,) = re.findall(r"`hivewire image rm --force (\w+)`", str(failure.value))
+    (image,) = re.findall(r"`sudo hivewire image rm --force (\w+)`", str(failure.value))
     async with outside.client.delete(f"/images/{image}?force=true") as response:
         assert response.status == 200
     await pull("new", NEW)

@@ -217,7 +217,7 @@ async def test_missing_haproxy_rejects_new_services_and_only_warns_about_others(
     await api.post("/services/create", path(), 201)
     await describe(backend, has_haproxy=False)
     message = await api.refused("POST", "/services/create", 400, web("b.test", http2="true"))
-    assert "not installed on n1: run `apt install haproxy`" in message
+    assert "not installed on n1: run `sudo apt install haproxy`" in message
     assert "HAProxy is not installed on n1" in (await update(api, path(log="true")))[0]
     snapshot = backend.snapshot()
     (found,) = find_problems(snapshot, Observations(backend.now(), info=cluster_info(snapshot)))

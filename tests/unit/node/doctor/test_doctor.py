@@ -115,8 +115,8 @@ def test_missing_session_is_reported_with_last_error() -> None:
     _, severity, text = diagnose_session(session)
     assert severity is Severity.ERROR
     assert "10.0.0.1:2377 cannot be reached. Start or reconnect the managers." in text
-    assert "If their addresses have changed, run `hivewire swarm join ADDRESS`" in text
-    assert "`hivewire swarm join ADDRESS`" in text
+    assert "If their addresses have changed, run `sudo hivewire swarm join ADDRESS`" in text
+    assert "`sudo hivewire swarm join ADDRESS`" in text
     assert diagnose_session(replace(session, manager=NodeId("m1")))[1] is Severity.OK
 
 
