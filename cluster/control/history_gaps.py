@@ -6,19 +6,26 @@ toward a gap. Source: `docs/decisions/0122-failures-outlive-the-history.md`.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
+from itertools import filterfalse
+
 from cluster.control.reaper import history_limit, recent_tasks
-from cluster.control.slots import creation_time, slots_of
-from cluster.model.service import Service
+from cluster.control.slots import creation_time, is_discarded, slot_key, slots_of
+from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+
+FIRST_TASK_DELAY_S_MAX = 60.0
+"""The time after a service's creation within which the leader creates its first task."""
 
 
 def complete_since(snapshot: Snapshot, service: Service) -> float | None:
     """Return the Unix time before which tasks may have been deleted, or None if none was."""
     limit = history_limit(snapshot)
-    starts: list[float] = []
-    for slot in slots_of(snapshot.tasks.by_service.get(service.id, NO_TASKS).values()).values():
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    starts = list(_scale_down_gaps(service, tasks))
+    for slot in slots_of(filterfalse(is_discarded, tasks)).values():
         recent = recent_tasks(slot, service, limit)
         oldest = recent[0]
         # The first run of a job with a new image has no trace of its predecessor.
@@ -26,10 +33,24 @@ def complete_since(snapshot: Snapshot, service: Service) -> float | None:
         is_changed_job = service.spec.mode.is_job and service.previous_spec is not None
         if _had_predecessor(oldest) or oldest is not slot.tasks[0] or (is_full and is_changed_job):
             starts.append(creation_time(oldest))
+    return max(starts, default=None)
+
+
+def _scale_down_gaps(service: Service, tasks: Collection[Task]) -> Iterator[float]:
+    """Yield the Unix times before which a removed replica may have taken its history with it."""
     previous = service.previous_spec
     if previous is not None and previous.replicas > service.spec.replicas:
-        starts.append(service.meta.updated_at)  # a removed replica takes its history with it
-    return max(starts, default=None)
+        yield service.meta.updated_at
+    if service.spec.mode is not ServiceMode.REPLICATED:
+        return
+    slots = slots_of(filterfalse(is_discarded, tasks))
+    began = {key: creation_time(slot.tasks[0]) for key, slot in slots.items()}
+    for task in filter(is_discarded, tasks):
+        yield began.get(slot_key(task), service.meta.updated_at)
+    # Without a task from its beginning, the service has been scaled to 0, or was created so.
+    oldest = min(began.values(), default=service.meta.updated_at)
+    if 0 < service.meta.created_at < oldest - FIRST_TASK_DELAY_S_MAX:
+        yield oldest
 
 
 def _had_predecessor(task: Task) -> bool:

@@ -8,7 +8,7 @@ restarts a task; it creates a new one in the same slot. Scheduled jobs are left 
 Invariants:
 - A slot has at most one task that should run, or two during a replacement (see `slot_updates`).
 - A stopped task has the desired state SHUTDOWN if its slot still exists, and is kept as history. It
-  has the desired state REMOVE if its slot or service is gone, and is then deleted.
+  has the desired state REMOVE if its slot or service is gone. Once it has ended, it is ignored.
 
 Source: SwarmKit manager/orchestrator (replicated, global, restart, constraintenforcer).
 """
@@ -34,6 +34,7 @@ from cluster.control.slots import (
     SlotKey,
     accepts_traffic,
     all_services,
+    is_discarded,
     is_ready,
     should_run,
     slots_of,
@@ -124,7 +125,7 @@ def failed_job_task(snapshot: Snapshot, job: Service, now: float) -> TaskId | No
 
 def _replicas(snapshot: Snapshot, service_id: ServiceId) -> list[Task]:
     tasks = snapshot.tasks.by_service.get(service_id, NO_TASKS).values()
-    return [task for task in tasks if not is_standalone(task)]
+    return [task for task in tasks if not (is_standalone(task) or is_discarded(task))]
 
 
 def _has_self_terminated(task: Task) -> bool:

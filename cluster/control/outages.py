@@ -19,6 +19,7 @@ from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import (
     creation_time,
     has_completed,
+    is_discarded,
     is_live,
     keeps_service_up,
     slots_of,
@@ -58,7 +59,8 @@ def _current_outage(snapshot: Snapshot, service: Service, now: float) -> Outage 
     nodes = EligibleNodes(snapshot)
     if any(keeps_service_up(task, service.spec) and nodes.is_reachable(task) for task in tasks):
         return None
-    outage = service.outage or Outage(now, has_served=any(task.serving_since for task in tasks))
+    has_served = any(task.serving_since and not is_discarded(task) for task in tasks)
+    outage = service.outage or Outage(now, has_served=has_served)
     return outage if _needs_replicas(snapshot, service, has_served=outage.has_served) else None
 
 

@@ -4,7 +4,8 @@ All unfinished tasks are kept. So is the newest task of each replica, because it
 whether the replica is restarted. Older tasks are kept up to the cluster's task history limit, or
 longer if they are needed to count restart attempts. As in Docker Swarm, a negative limit keeps all
 tasks. A replica's last failure is kept in addition, for `FAILURE_KEPT_S`. So is the first failure
-of its crash loop, because that log often shows the cause.
+of its crash loop, because that log often shows the cause. Both also outlive a scale-down, unless
+they have mounts.
 
 A task whose node has been down for a day is marked ORPHANED, which frees its addresses. The
 exception is a task that must never run twice at once, such as a database with a local volume. It
@@ -19,13 +20,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import filterfalse
 
 from cluster.control.restart import history_needed
-from cluster.control.slots import Slot, all_services, creation_time, should_run, slots_of, stop
+from cluster.control.slots import (
+    Slot,
+    all_services,
+    creation_time,
+    is_discarded,
+    should_run,
+    slots_of,
+    stop,
+)
 from cluster.model.cluster import TASK_HISTORY_LIMIT
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Node, NodeState
-from cluster.model.service import Service
+from cluster.model.service import Service, ServiceMode
 from cluster.model.standalone import RestartMode
 from cluster.model.task import STABLE_RUN_S, Task, TaskState, TaskStatus, is_ended, is_standalone
 from cluster.state.apply import apply
@@ -166,9 +176,36 @@ def _deletable(snapshot: Snapshot, service_id: ServiceId) -> Iterable[Task]:
     service = snapshot.services.get(service_id)
     if service is not None:
         limit = history_limit(snapshot)
-        for slot in slots_of(tasks).values():
+        for slot in slots_of(filterfalse(is_discarded, tasks)).values():
             found |= {task.id: task for task in _surplus_history(snapshot, slot, service, limit)}
+        if limit != 0:
+            for task_id in _failures_of_removed_replicas(snapshot, service, tasks):
+                del found[task_id]
     return found.values()
+
+
+def _failures_of_removed_replicas(
+    snapshot: Snapshot, service: Service, tasks: Iterable[Task]
+) -> set[TaskId]:
+    """Return the ends of each removed replica's latest crash loop, unless that is old.
+
+    The service's first change after `FAILURE_KEPT_S` displaces them.
+    """
+    if service.spec.mode is not ServiceMode.REPLICATED:
+        return set()
+
+    def is_kept(task: Task) -> bool:
+        original = snapshot.tasks.get(task.replaces) if task.replaces else None
+        is_canceled_replacement = original is not None and original.desired_state < TaskState.REMOVE
+        # A task with mounts would keep its volumes in use, although a scale-down must free them.
+        return task.node in snapshot.nodes and not (task.spec.mounts or is_canceled_replacement)
+
+    crashed = (task for task in tasks if is_discarded(task) and _has_crashed(task))
+    kept: set[TaskId] = set()
+    for slot in slots_of(filter(is_kept, crashed)).values():
+        if service.meta.updated_at - slot.newest.status.timestamp <= FAILURE_KEPT_S:
+            kept |= {_first_crash(slot).id, slot.newest.id}
+    return kept
 
 
 def _is_auto_removed(task: Task) -> bool:

@@ -116,6 +116,11 @@ def is_live(task: Task) -> bool:
     return should_run(task) and not is_ended(task.status.state)
 
 
+def is_discarded(task: Task) -> bool:
+    """Return whether a task has ended and belongs to no replica. Only its log may be needed."""
+    return task.desired_state >= TaskState.REMOVE and is_ended(task.status.state)
+
+
 def is_serving(task: Task) -> bool:
     """Return whether a task is running and ready to receive traffic."""
     return task.status.state is TaskState.RUNNING and not task.status.is_opening

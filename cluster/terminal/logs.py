@@ -20,6 +20,7 @@ FRAME_BYTES_MAX = 1024 * 1024
 """Limit on the frame size. Log lines have at most 16 KiB, so a larger frame indicates corruption.
 """
 _TASK_KEY = "com.docker.swarm.task.id"
+_SERVICE_KEY = "com.docker.swarm.service.id"
 _NODE_KEY = "com.docker.swarm.node.id"
 
 
@@ -161,11 +162,19 @@ class _Names:
 
     def name(self, details: dict[str, str]) -> str:
         task_id, node_id = details.get(_TASK_KEY, ""), details.get(_NODE_KEY, "")
+        if not task_id:  # a notice about a service that has no task
+            return self._service_name(details.get(_SERVICE_KEY, "")).ljust(self._width)
         if task_id not in self._known:
             self._known[task_id] = self._look_up(task_id, node_id)
         name = self._known[task_id]
         self._width = max(self._width, len(name))
         return name.ljust(self._width)
+
+    def _service_name(self, service_id: str) -> str:
+        if not (service_id and self._style.resolve):
+            return service_id
+        service = self._daemon.find(f"/services/{segment(service_id)}")
+        return service_id if service is None else service.text("Spec.Name")
 
     def _look_up(self, task_id: str, node_id: str) -> str:
         if not self._style.resolve:

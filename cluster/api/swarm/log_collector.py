@@ -402,15 +402,15 @@ def gap_notices(
 ) -> list[TaskLogLine]:
     """Return a line for each service whose requested logs went with a task or a removed node.
 
-    The Docker CLI looks up the task of every line, so a notice names one that still exists. `now`
-    is the Unix time in seconds.
+    The Docker CLI looks up the task of every line, so a notice names one that still exists. If the
+    service has none, the ID is empty. `now` is the Unix time in seconds.
     """
     if not options.stderr or options.tail == 0:
         return []
     since = options.since_ns / 1e9
     newest = {task.service: task for task in snapshot.tasks.values()}
     notices: list[TaskLogLine] = []
-    for service in sorted(services & newest.keys()):
+    for service in sorted(services):
         texts = [
             f"logs are missing from the removed node {node.name}"
             for node in snapshot.removed.values()
@@ -420,13 +420,15 @@ def gap_notices(
         if start is not None and since < start:
             moment = timestamp(start)[:19]
             texts.append(f"logs from before {moment}Z may have been deleted with their tasks")
-        notices += (_notice(newest[service], text, now) for text in texts)
+        notices += (_notice(service, newest.get(service), text, now) for text in texts)
     return notices
 
 
-def _notice(task: Task, text: str, now: float) -> TaskLogLine:
+def _notice(service: ServiceId, task: Task | None, text: str, now: float) -> TaskLogLine:
     line = LogLine(LogStream.STDERR, int(now * 1e9), f"hivewire: {text}\n".encode())
-    return TaskLogLine(task.id, task.node or NodeId(""), line, task.service)
+    if task is None:
+        return TaskLogLine(TaskId(""), NodeId(""), line, service)
+    return TaskLogLine(task.id, task.node or NodeId(""), line, service)
 
 
 class LogFollower:
@@ -473,4 +475,4 @@ class LogFollower:
             self._reported.add(task.id)
             if task.id not in before:
                 text = f"this task's logs may be incomplete: node {nodes[task.node]}"
-                await self._collector.insert(_notice(task, text, self._backend.now()))
+                await self._collector.insert(_notice(task.service, task, text, self._backend.now()))

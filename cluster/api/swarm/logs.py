@@ -9,7 +9,8 @@ unavailable. It also reports lines that were deleted before the client could rea
 query parameter `strict` (not in Docker), that includes lines from before the request.
 
 The log of a task with a TTY has no frames. A client that needs them anyway, to tell lines and
-errors apart, sets the query parameter `frames` (not in Docker).
+errors apart, sets the query parameter `frames` (not in Docker). It also gets the notices about a
+service that has no task.
 """
 
 from __future__ import annotations
@@ -105,6 +106,8 @@ async def _of_services(
     snapshot = backend.snapshot()
     services = select(snapshot)
     notices = gap_notices(snapshot, services, options, backend.now())
+    if not query_flag(request, "frames"):  # the Docker CLI fails for a line without a task
+        notices = [it for it in notices if it.task]
     if not options.follow:
         tasks = readable_tasks(snapshot, services)
         return await _read(backend, request, tasks, options, notices, has_tty=has_tty)

@@ -17,7 +17,7 @@ from cluster.api.http.filters import Filters, read_filters_untrusted
 from cluster.api.http.lookup import find_node, find_service, find_task
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
-from cluster.control.slots import is_outdated
+from cluster.control.slots import is_discarded, is_outdated
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Node
@@ -114,5 +114,6 @@ def _ids(
 
 
 def _is_up_to_date(task: Task, snapshot: Snapshot) -> bool:
+    """Clients follow a change by these tasks, so a removed replica's failure is not among them."""
     service = snapshot.services.get(task.service)
-    return service is not None and not is_outdated(service, task)
+    return service is not None and not (is_outdated(service, task) or is_discarded(task))

@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import filterfalse
 
 from cluster.control.problem_rules.observations import Observations, elapsed_s
 from cluster.control.slot_updates import EligibleNodes
-from cluster.control.slots import SlotKey, creation_time, is_live, is_serving, should_run, slot_key
+from cluster.control.slots import (
+    SlotKey,
+    creation_time,
+    is_discarded,
+    is_live,
+    is_serving,
+    should_run,
+    slot_key,
+)
 from cluster.model.service import RestartCondition, Service, ServiceSpec
 from cluster.model.stack.compose_defaults import default_start_period_s
 from cluster.model.stack.purpose import Purpose
@@ -49,7 +58,8 @@ class Diagnosis:
 def current_replicas(tasks: Group) -> list[Replica]:
     """Return each live task, or else its slot's last task, with the task that preceded it."""
     histories: dict[SlotKey, list[Replica]] = {}
-    for task in sorted(tasks.values(), key=lambda it: it.meta.created_at):
+    of_replicas = filterfalse(is_discarded, tasks.values())
+    for task in sorted(of_replicas, key=lambda it: it.meta.created_at):
         history = histories.setdefault(slot_key(task), [])
         history.append(Replica(task, previous=history[-1].task if history else None))
     found: list[Replica] = []

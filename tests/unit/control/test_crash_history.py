@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
 from cluster.control.history_gaps import complete_since
 from cluster.control.reaper import FAILURE_KEPT_S
 from cluster.model.task import STABLE_RUN_S
@@ -70,3 +74,54 @@ def test_history_is_complete_from_the_oldest_task_of_an_unbroken_series() -> Non
     assert since() == 200
     world.handle("at 500\nservice web replicas=1 image=v400\nrun")
     assert since() == 500
+
+
+def test_failures_outlive_a_scale_down_for_a_week() -> None:
+    world = looping()
+    world.handle("service web delay=0 replicas=0\nrun")
+    assert crash(world) == [1, 9]
+    world.handle(f"at {FAILURE_KEPT_S - 1}\nservice web delay=0\nrun")
+    assert crash(world) == [1, 9, 11]
+    world.handle(f"at {FAILURE_KEPT_S + 60}\nservice web delay=0 label.a=b\nrun")
+    assert crash(world) == [11]
+
+
+def test_removed_replica_keeps_only_its_latest_loop() -> None:
+    world = looping()
+    world.handle("service web delay=0 replicas=0\nrun\nservice web delay=0 image=new\nrun")
+    crash(world, 11, 12, 13)
+    world.handle("service web delay=0 image=new replicas=0\nrun")
+    assert crash(world) == [11, 13]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "delete service web",
+        "cluster history=0\nservice web delay=0 replicas=0",
+        "service web delay=0 replicas=0\nrun\ndelete service web",
+        "service web delay=0 replicas=0\nrun\nremove a",
+    ],
+)
+def test_no_failure_outlives_its_service_node_or_history(change: str) -> None:
+    world = looping()
+    world.handle(f"{change}\nrun")
+    assert not world.snapshot.tasks
+
+
+def test_scale_down_deletes_a_failure_with_volumes_and_leaves_a_gap() -> None:
+    world = World()
+    world.handle("node a\nservice web delay=0 volumes=data\nrun")
+    start = world.now
+    crash(world, 1)
+    for at, options, expected in (
+        (100, "replicas=0", 100),
+        (200, "replicas=0 image=new", 200),
+        (300, "image=new", 300),
+        (400, "image=new label.a=b", 300),
+    ):
+        world.handle(f"at {at}\nservice web delay=0 volumes=data {options}\nrun")
+        (web,) = world.snapshot.services.values()
+        web = replace(web, meta=replace(web.meta, created_at=start))
+        assert "failed" not in world.handle("tasks")
+        assert complete_since(world.snapshot, web) == start + expected

@@ -8,6 +8,7 @@ import click
 
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
+from cluster.model.label_names import STACK_LABEL
 from cluster.terminal.history_gap import note_deleted_tasks
 from cluster.terminal.options import client, format_option, list_options
 from cluster.terminal.output import Table, ago, image_name, short, show, show_objects
@@ -71,7 +72,13 @@ def show_tasks(
     optional = () if full else ("ID", "Image", "DesiredState")
     show(Table(_HEADERS, rows, optional), style, quiet=quiet)
     shown = {it.text("ServiceID") for it in tasks}
-    note_deleted_tasks(it for it in listed if it.text("ID") in shown)
+    note_deleted_tasks(it for it in listed if it.text("ID") in shown or _is_named(it, query))
+
+
+def _is_named(service: JsonObject, query: Mapping[str, list[str]]) -> bool:
+    """Return whether the filters name a service or its stack. It may have no task left."""
+    of_stack = f"{STACK_LABEL}={service.fields('Spec.Labels').get(STACK_LABEL)}"
+    return service.text("ID") in query.get("service", ()) or of_stack in query.get("label", ())
 
 
 def _name(item: JsonObject, services: Mapping[str, JsonObject]) -> tuple[str, int, str]:
