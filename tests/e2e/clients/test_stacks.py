@@ -97,7 +97,9 @@ services:
 """)
         return docker.hivewire("stack", "deploy", "-c", file, f"once-{mode}", code=code)
 
-    assert deploy("sleep 1").split()[-1] == "complete"
+    *_, status, summary = deploy("sleep 1").splitlines()
+    assert status.endswith("complete")
+    assert summary == "Deployed release 1 of once-replicated"
     assert "non-zero exit (3)" in deploy("exit 3", code=1)
     deploy("sleep 1000", "global")
     nodes = len(layout.nodes)
