@@ -1,4 +1,4 @@
-"""Every message that the troubleshooting guide quotes exists in the source code."""
+"""Every message that the troubleshooting pages quote exists in the source code."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ import pytest
 
 from tests.unit.advice import source_strings
 
-GUIDE = Path(__file__).parents[2] / "docs/guides/troubleshooting.md"
-QUOTED = re.compile(r"^(?:###|\|) `([^`]+)`", re.MULTILINE)
+DOCS = Path(__file__).parents[2] / "docs"
+GUIDE = DOCS / "guides/troubleshooting.md"
+PAGES = (GUIDE, DOCS / "reference/damaged-files.md")
+QUOTED = re.compile(r"^(?:###?|\|) `([^`]+)`", re.MULTILINE)
 """A message in a heading or in the first column of a table."""
 PLACEHOLDER = re.compile(r"\b(?!(?:CA|CPU|IP|MTU|NAT|VXLAN)\b)[A-Z]{2,}\b")
 """A word in capitals that stands for a variable part of a message."""
-MESSAGES: list[str] = QUOTED.findall(GUIDE.read_text())
+MESSAGES: list[str] = [it for page in PAGES for it in QUOTED.findall(page.read_text())]
 
 
 def exists_in_source(message: str) -> bool:
@@ -25,7 +27,7 @@ def exists_in_source(message: str) -> bool:
 
 @pytest.mark.parametrize("message", MESSAGES)
 def test_quoted_message_exists_in_source(message: str) -> None:
-    assert exists_in_source(message), f"update this message in {GUIDE.name}"
+    assert exists_in_source(message), "update this message in the manual"
 
 
 def test_every_entry_quotes_a_message() -> None:
