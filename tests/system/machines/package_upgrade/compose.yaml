@@ -13,7 +13,11 @@ services:
     healthcheck: {test: pg_isready -U postgres -h 127.0.0.1, interval: 2s, start_period: 5m}
     deploy:
       placement: {constraints: [node.hostname == rented]}
-      labels: {hivewire.allow: "web,tick", hivewire.egress: ""}
+      labels: {hivewire.allow: "web,tick,seed", hivewire.egress: ""}
+  seed:
+    <<: *app
+    command: psql -c "CREATE TABLE IF NOT EXISTS seeds (); INSERT INTO seeds DEFAULT VALUES"
+    depends_on: {db: {condition: service_healthy}}
   web:
     <<: *app
     command: python3 /programs.py web

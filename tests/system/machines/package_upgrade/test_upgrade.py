@@ -3,6 +3,7 @@
 That release's client creates the encrypted cluster and deploys `compose.yaml`. The managers are
 `cloud`, behind 1:1 NAT, and `rented`. The worker `home` is behind a router that forwards no ports.
 Visitors write to the database through every node, and a task on each keeps testing the policies.
+Each of two stacks has a completed seed, whose file does not declare it as a one-off task.
 """
 
 from __future__ import annotations
@@ -36,9 +37,15 @@ pytestmark = [
     requires(CONTAINERS, IMAGES, *map(program, ("mmdebstrap", "pebble"))),
 ]
 logger = logging.getLogger(__name__)
-SERVICES = "notes_db notes_web notes_files notes_probe shop_cache"
+SERVICES = "notes_db notes_web notes_files notes_probe notes_seed shop_cache shop_seed"
 DEPLOY = "stack deploy --with-registry-auth notes"
-SHOP = "services: {cache: {image: test/volume}}"
+SHOP = """\
+services:
+  cache: {image: test/volume}
+  seed:
+    image: debian:12-slim
+    command: "true"
+"""
 """A stack whose data is in a volume that its image declares."""
 DEPLOY_SHOP = "stack deploy -c ~/shop.yaml shop"
 EXTRA = """
@@ -63,6 +70,7 @@ def test_machine_upgrade_keeps_requests_tasks_data_and_policies(world: World) ->
         before = observe(world)
         world.run("swarm backup ~/before-upgrade.backup", OLD_CLIENT)
         upgrade(world, "cloud")
+        declare_seed(world, DEPLOY, "compose.yaml")
         check_both_clients(world, tag="mixed")
         return_to_previous_release(world, "cloud")
         upgrade(world, "cloud")
@@ -73,8 +81,10 @@ def test_machine_upgrade_keeps_requests_tasks_data_and_policies(world: World) ->
         check_both_clients(world, tag="upgraded")
         check_each_due_time_ran_once(world)
         assert observe(world) == before
+        declare_seed(world, DEPLOY_SHOP, "~/shop.yaml")
         world.run(DEPLOY_SHOP)
         assert world.run("exec shop_cache -- cat /data/row") == "precious"
+        assert observe(world) == before
         check_doctor(world)
     logger.info(
         "requests=%d failed=%d slowest_s=%.1f writes=%d",
@@ -108,6 +118,7 @@ def deploy(world: World) -> None:
     for command in (f"swarm update {acme}", DEPLOY, DEPLOY_SHOP):
         world.run(command, OLD_CLIENT)
     world.query("CREATE TABLE notes (path text); CREATE TABLE ticks (at timestamptz)")
+    assert world.query("SELECT count(*) FROM seeds") == ["1"]
     world.run("exec shop_cache -- sh -c 'echo precious >/data/row'", OLD_CLIENT)
     deploy_extra(world, OLD_CLIENT, "first")
     assert "encrypted" in world.run("network inspect notes_default", OLD_CLIENT)
@@ -145,6 +156,7 @@ def observe(world: World) -> dict[str, object]:
         "tasks": sorted(tasks.splitlines()),
         "processes": [it.run("pgrep -f '^python3 /programs'") for it in world.servers.values()],
         "database": world.query("SELECT pg_postmaster_start_time()"),
+        "runs of the seed": world.query("SELECT count(*) FROM seeds"),
         "probes": sorted(probe_log(world)),
         "certificate orders": world.pebble.orders(),
     }
@@ -159,6 +171,13 @@ def upgrade(world: World, name: str) -> None:
     logger.info("%s", output)
     assert f"upgraded hivewire {previous_release.RELEASE}" in output
     assert VERSION in world.run(f"node ls --filter name={name}")
+
+
+def declare_seed(world: World, deployment: str, file: str) -> None:
+    """Add the line that the new client's error asks for."""
+    line = "restart: on-failure"
+    assert f"add `{line}`" in world.run(deployment, status=1)
+    world.laptop.run(f"cd ~/notes; sed -i '/^  seed:/a\\    {line}' {file}")
 
 
 def return_to_previous_release(world: World, name: str) -> None:
@@ -177,7 +196,8 @@ def check_both_clients(world: World, tag: str) -> None:
         world.run(DEPLOY, client)
         deploy_extra(world, client, f"{tag}-{name}")
         for task in world.run("service ps --quiet notes_probe", client).split():
-            assert world.run(f"exec -i {task} -- cat <~/shop.yaml 2>/dev/null", client) == SHOP
+            copy = world.run(f"exec -i {task} -- cat <~/shop.yaml 2>/dev/null", client)
+            assert copy == SHOP.strip()
         log = world.run("service logs --raw notes_probe 2>/dev/null", client)
         assert {line.split()[0] for line in log.splitlines()} == world.servers.keys()
         assert "notes_tick" in world.run("job ls", client)
