@@ -91,7 +91,7 @@ RELEASE_SUITES = {
         "exec tests/system/fresh ${MODE:-root} demo test MARKERS=",
     ),
     "debian13": Suite(
-        "Debian 13 with Docker, in the demo and in a Debian 12 cluster (root)",
+        "Debian 13 in the demo, in a Debian 12 cluster, and after an upgrade (root)",
         "setup-systems",
         f"{_PYTEST} tests/system/distributions -k 'not arm64'",
     ),

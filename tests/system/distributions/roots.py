@@ -34,6 +34,11 @@ def debian12_server() -> Path:
     return systems.fetch("bookworm", (*_RECOMMENDED, "openssh-server"))
 
 
+def upgradable_debian12_server() -> Path:
+    """Return the same, on which `hivewire machine` can also log in and build the package."""
+    return systems.fetch("bookworm", (*_RECOMMENDED, "openssh-server", "sudo", "python3-venv"))
+
+
 def debian13_server() -> Path:
     """Return a cached root of Debian 13 with sshd and Docker, and without hivewire."""
     return systems.fetch(SUITE, (*_RECOMMENDED, *_SERVER))

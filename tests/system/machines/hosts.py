@@ -145,7 +145,12 @@ class Site:
     @contextmanager
     def server(self, name: str, system: Path | None = None) -> Generator[Host]:
         """Run a host on which `hivewire machine` can build the package, because pip has wheels."""
-        python = system_python(system or Path("/"))
+        with self.host(name, system) as host:
+            self.provide_wheels(host, system_python(system or Path("/")))
+            yield host
+
+    def provide_wheels(self, host: Host, python: str) -> None:
+        """Let a host's pip find the locked packages for a version of Python, such as `3.11`."""
         wheels = self._shared / f"wheels-{python}"
         if not wheels.exists():
             tags = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")  # as in the recipe
@@ -156,10 +161,8 @@ class Site:
                     *platforms, "-r", CHECKOUT / "deploy" / lock,
                     "--python-version", python,
                 )  # fmt: skip
-        with self.host(name, system) as host:
-            settings = f"[global]\nno-index = true\nfind-links = {_SHARED}/{wheels.name}\n"
-            host.run("rm -rf /etc/xdg/pip; cat >/etc/pip.conf", stdin=settings)
-            yield host
+        settings = f"[global]\nno-index = true\nfind-links = {_SHARED}/{wheels.name}\n"
+        host.run("rm -rf /etc/xdg/pip; cat >/etc/pip.conf", stdin=settings)
 
     @contextmanager
     def laptop(self, name: str) -> Generator[Host]:

@@ -6,15 +6,10 @@ import pytest
 
 from tests.e2e.lab import wait_until
 from tests.system.applications.load import http_load
+from tests.system.machines.database import create_database, journal
 from tests.system.machines.hosts import PACKAGES, Host, Site, nodes
 
 pytestmark = pytest.mark.thorough
-JOURNAL = "/var/lib/hivewire/docker/volumes/data/_data/journal"
-DATABASE = (
-    'trap "sleep 12; echo closed >>/srv/journal; exit" INT; echo opened >>/srv/journal;'
-    " while :; do sleep 0.2; done"
-)
-"""Ends cleanly only with its own stop signal, and with more than Docker's default grace period."""
 UPDATE_LIBRARY = (
     "library=$(realpath /usr/lib/*/libc.so.6); cp -a $library $library.new;"
     " mv $library.new $library; ldconfig"
@@ -34,10 +29,7 @@ def test_host_is_maintained_and_removed_with_its_data_root_on_a_disk(site: Site)
         manager.run(f"hivewire machine add --package {PACKAGES} admin@{host.name}")
         create = f"hivewire service create --constraint node.hostname=={host.name}"
         manager.run(f"{create} --name web -p 8080:8000 host python3 -m http.server 8000")
-        manager.run(
-            f"{create} --name db --stop-signal SIGINT --stop-grace-period 1m"
-            f" --mount src=data,dst=/srv host sh -c '{DATABASE}'"
-        )
+        create_database(manager, host)
 
         check_library_update(site, manager, host)
         check_package_returns_after_its_removal(manager, host)
@@ -61,8 +53,8 @@ def check_library_update(site: Site, manager: Host, host: Host) -> None:
 def check_package_returns_after_its_removal(manager: Host, host: Host) -> None:
     """Remove the package, as an upgrade of the distribution does, and install it again."""
     host.run("apt-get remove -qq hivewire")
-    assert host.run(f"cat {JOURNAL}").split() == ["opened", "closed"]
+    assert journal(host) == ["opened", "closed"]
     manager.run(f"hivewire machine upgrade --package {PACKAGES} admin@{host.name}")
     assert nodes(manager)[host.name] == "Ready Active"
     expected = ["opened", "closed", "opened"]
-    wait_until("the database is back", lambda: host.run(f"cat {JOURNAL}").split() == expected)
+    wait_until("the database is back", lambda: journal(host) == expected)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
 """Python version of each Debian release on which the package is tested, oldest first."""
+MIRROR = "http://deb.debian.org/debian"
 _PACKAGES = (
     "systemd-sysv", "busybox-static", "kmod", "python3", "libnftables1", "libseccomp2", "iproute2",
 )  # fmt: skip
@@ -36,7 +37,6 @@ def fetch(suite: str, packages: Sequence[str] = (), foreign_architecture: str = 
         place.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=place.parent) as scratch:
             made = Path(scratch, suite)
-            mirror = "http://deb.debian.org/debian"
-            subprocess.run(["mmdebstrap", "--quiet", *options, suite, made, mirror], check=True)
+            subprocess.run(["mmdebstrap", "--quiet", *options, suite, made, MIRROR], check=True)
             made.rename(place)
     return place
