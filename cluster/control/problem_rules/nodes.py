@@ -216,10 +216,11 @@ def _liveness_problems(
     has_joined_long_ago = elapsed_s(node.meta.created_at, seen.now) > CHANGE_TIMEOUT_S
     is_join_stalled = is_settled and node.state is NodeState.UNKNOWN
     is_restart_stalled = (is_settled or is_long_absent) and node.state is NodeState.DISCONNECTED
+    is_gone_from_gossip = is_long_absent and has_joined_long_ago
+    lacks_only_session = node.message == NO_SESSION and not is_gone_from_gossip
     # A leader would have marked a dead node as down by now, so only gossip fails.
     is_heard_only_by_session = (
-        is_long_absent
-        and has_joined_long_ago
+        is_gone_from_gossip
         and node.state is NodeState.READY
         and node.message != NO_SESSION
         and not seen.lacks_leader
@@ -233,13 +234,13 @@ def _liveness_problems(
     elif node.id in unreachable:
         may_state_be_outdated = _is_needed_for_quorum(node, seen)
         yield named.problem("node-unreachable", snapshot.services if may_state_be_outdated else ())
-    elif node.message == NO_SESSION or is_join_stalled:
+    elif lacks_only_session or is_join_stalled:
         yield named.problem("no-report")
     elif is_restart_stalled:
         yield named.problem("daemon-stopped")
     elif has_whole_state and _has_shut_down(node, snapshot):
         yield named.problem("node-shut-down")
-    elif is_long_absent and has_joined_long_ago:
+    elif is_gone_from_gossip:
         yield named.problem("node-unreachable")  # since before this daemon started
     if is_settled and node.spec.role is Role.MANAGER and node.id not in seen.reachable_managers:
         yield named.problem("manager-unreachable")

@@ -162,6 +162,13 @@ def test_node_that_gossips_without_a_session_is_told_about_the_control_port(
     assert "control port" in found.remedy
 
 
+def test_node_without_a_session_or_gossip_is_told_to_start() -> None:
+    """The observer's daemon has restarted, so its gossip has never seen the node."""
+    world = world_of("node a\n" + LATER)
+    world.apply([SetNodeState(NodeId("a"), NodeState.READY, NO_SESSION, world.now)])
+    assert kinds(world, long_absent=frozenset("a")) == "node-unreachable"
+
+
 @pytest.mark.parametrize(("port", "name"), [("8080/tcp", "web"), ("8080/udp", ""), ("443/tcp", "")])
 def test_occupied_port_affects_the_service_that_publishes_it(port: str, name: str) -> None:
     world = world_of(
