@@ -63,7 +63,12 @@ export function ServiceView({ id }: { id: string }) {
         </p>
       )}
       <Replicas id={id} detail={detail} isLive={!error.value} />
-      <Logs detail={detail} />
+      <Logs
+        detail={detail}
+        command={
+          service ? `hivewire service logs ${service.name}` : `docker logs ${container!.name}`
+        }
+      />
       {service && <Volumes of={service.name} />}
       {service && (
         <div class="split">
@@ -151,6 +156,7 @@ function Summary({ service }: { service: Service }) {
 
 function Replicas({ id, detail, isLive }: { id: string; detail: Detail; isLive: boolean }) {
   const max = useSignal(REPLICAS_MAX);
+  const name = cluster.services.value.get(id)?.name ?? id;
   const live = mostSevereFirst(tasksOfService.value.get(id));
   const ended = [...cluster.tasks.value.values()]
     .filter((task) => task.service === id && task.level === "ended")
@@ -198,7 +204,7 @@ function Replicas({ id, detail, isLive }: { id: string; detail: Detail; isLive: 
         </Table>
         {ended.length >= ENDED_MAX && (
           <p class="hint">
-            Older tasks are left out. “hivewire service ps” lists all that are kept.
+            Older tasks are left out. “hivewire service ps {name}” lists all that are kept.
           </p>
         )}
         {live.length > max.value && (
@@ -367,7 +373,7 @@ function Diagnose({ service }: { service: Service }) {
   );
 }
 
-function Logs({ detail }: { detail: Detail }) {
+function Logs({ detail, command }: { detail: Detail; command: string }) {
   const frame = useRef<HTMLDivElement>(null);
   const height = useRef(0);
   // Scrolling up pauses the log, so that it can be read.
@@ -389,7 +395,7 @@ function Logs({ detail }: { detail: Detail }) {
       hint={
         paused.value
           ? "Paused: scroll to the end to follow."
-          : "Following the newest lines. “hivewire service logs” prints all that are kept."
+          : `Following the newest lines. “${command}” prints all that are kept.`
       }
     >
       <div
