@@ -46,7 +46,7 @@ class FakeMember:
     record: MembershipRecord
     restart: Callable[[], None]
     agent: SimpleNamespace | None = field(
-        default_factory=lambda: SimpleNamespace(meet_managers=AsyncMock())
+        default_factory=lambda: SimpleNamespace(is_started=False, meet_managers=AsyncMock())
     )
     manager: object = None
     is_manager: bool = False
