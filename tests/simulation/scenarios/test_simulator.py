@@ -39,6 +39,13 @@ def test_random_faults_pass_and_replay_in_another_process() -> None:
 
 
 @simulated
+def test_no_real_program_runs(world: World) -> None:
+    del world
+    with pytest.raises(FileNotFoundError):
+        subprocess.run(["true"], check=True)
+
+
+@simulated
 def test_no_library_of_the_daemon_keeps_the_real_clock_or_randomness(world: World) -> None:
     world.form_cluster(1, 1)
     # In `dataplane`, the sidecars import the clock by name, but they are not simulated.

@@ -9,12 +9,14 @@ Source: madsim, which overrides the C library's clock and randomness in the same
 from __future__ import annotations
 
 import asyncio
+import errno
 import operator
 import os
 import random
 import select
 import socket
 import ssl
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -60,6 +62,7 @@ def interpose(loop: Loop, seed: int, start_program: Callable[..., object]) -> No
     _patch(socket, socket=Socket, socketpair=socket_pair, getaddrinfo=_resolve)
     _patch(select, poll=HangupPoller, epoll=HangupPoller)
     _patch(asyncio, create_subprocess_exec=start_program)
+    _patch(subprocess.Popen, __init__=_find_no_program)
     _interpose_scheduling(Threads(loop, Random(f"{seed} threads")))
     _interpose_randomness(Random(f"{seed} entropy"))
     _interpose_files()
@@ -70,6 +73,11 @@ def _patch(target: object, **replacements: object) -> None:
     for name, value in replacements.items():
         assert hasattr(target, name), f"{target} has no attribute {name}"
         setattr(target, name, value)
+
+
+def _find_no_program(*_: object, **_options: object) -> None:
+    """Start no real program, such as Git: the virtual clock would advance by chance meanwhile."""
+    raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
 
 
 def _interpose_scheduling(threads: Threads) -> None:
