@@ -138,11 +138,12 @@ def test_service_switches_to_the_other_existing_copy(world: World) -> None:
         fill(node, f"rows of {node.name}")
     remedy = Remedy(m1.hivewire(f"service create --name db --mount {MOUNT} nginx"))
     wrong = rows_file(cluster, world)
-    right = "w1" if wrong.read_text() == "rows of m1" else "m1"
+    wrong_node = wrong.read_text().removeprefix("rows of ")
+    right = "w1" if wrong_node == "m1" else "m1"
 
     m1.hivewire("service rm db")
     wait_until("db has stopped", lambda: not m1.get("/tasks").items())
-    remedy.run(m1, "volume release", stdin="y\n")
+    remedy.run(m1, "volume release", NODE=wrong_node, stdin="y\n")
     m1.hivewire(
         f"service create --name db --mount {MOUNT} --constraint node.hostname=={right} nginx"
     )
