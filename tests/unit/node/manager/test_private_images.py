@@ -168,9 +168,8 @@ async def test_protection_from_before_a_crash_ends(manager: Manager, tmp_path: P
     record = tmp_path / private_images.RECORD_FILE
     manager.spares.copies.set(f"{M1}.private", record, [f"web@{digest}"])
     async with manager.keeping(digest):
-        manager.report(Condition.DISK_PRESSURE)
-        await asyncio.sleep(0)  # the first check
-        assert not manager.spares.copies.current()
+        manager.report(Condition.DISK_PRESSURE)  # before the first check
+        await wait_until(lambda: not manager.spares.copies.current(), timeout_s=DEADLINE_S)
 
 
 async def test_download_stops_before_it_causes_disk_pressure(manager: Manager) -> None:
