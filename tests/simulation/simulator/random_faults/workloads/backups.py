@@ -9,6 +9,8 @@ import asyncio
 from functools import partial
 
 from cluster.api.admin.backups import KEY_HEADER
+from cluster.model.labels import VOLUMES_MISSING_LABEL
+from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.workloads.nodes import (
     join,
     leave,
@@ -53,10 +55,20 @@ async def restore_backup(operator: Operator) -> None:
     running = [task.task_id for _, task in operator.processes("web")]
     assert all(task.task_id in running for _, task in survivors), "a worker has lost a task"
     await remove_namesakes(operator, host)
+    await _resume_if_paused(operator, host, has_moved=host is not origin)
     for manager in managers:
         if manager is not host:
             await join(operator, manager, "Manager")
     await restore_lost_volume(operator)
+
+
+async def _resume_if_paused(operator: Operator, host: Machine, *, has_moved: bool) -> None:
+    """Follow the restore's advice if it has paused the node, whose volumes are on another host."""
+    path = f"/nodes/{host}"
+    if VOLUMES_MISSING_LABEL in (await operator.get(path)).fields("Spec.Labels"):
+        assert has_moved, f"{host} misses volumes, although it is restored on its own host"
+        operator.note(f"set {host} to active")
+        await operator.update(path, {"Availability": "active"})
 
 
 async def _read_objects(operator: Operator) -> list[object]:
