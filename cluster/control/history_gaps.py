@@ -6,11 +6,11 @@ toward a gap. Source: `docs/decisions/0122-failures-outlive-the-history.md`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import filterfalse
 
 from cluster.control.reaper import history_limit, recent_tasks
-from cluster.control.slots import creation_time, is_discarded, slot_key, slots_of
+from cluster.control.slots import Slot, SlotKey, creation_time, is_discarded, slot_key, slots_of
 from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, is_ended
 from cluster.state.snapshot import Snapshot
@@ -24,8 +24,9 @@ def complete_since(snapshot: Snapshot, service: Service) -> float | None:
     """Return the Unix time before which tasks may have been deleted, or None if none was."""
     limit = history_limit(snapshot)
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-    starts = list(_scale_down_gaps(service, tasks))
-    for slot in slots_of(filterfalse(is_discarded, tasks)).values():
+    slots = slots_of(filterfalse(is_discarded, tasks))
+    starts = list(_scale_down_gaps(service, slots, filter(is_discarded, tasks)))
+    for slot in slots.values():
         recent = recent_tasks(slot, service, limit)
         oldest = recent[0]
         # The first run of a job with a new image has no trace of its predecessor.
@@ -36,16 +37,17 @@ def complete_since(snapshot: Snapshot, service: Service) -> float | None:
     return max(starts, default=None)
 
 
-def _scale_down_gaps(service: Service, tasks: Collection[Task]) -> Iterator[float]:
+def _scale_down_gaps(
+    service: Service, slots: Mapping[SlotKey, Slot], discarded: Iterable[Task]
+) -> Iterator[float]:
     """Yield the Unix times before which a removed replica may have taken its history with it."""
     previous = service.previous_spec
     if previous is not None and previous.replicas > service.spec.replicas:
         yield service.meta.updated_at
     if service.spec.mode is not ServiceMode.REPLICATED:
         return
-    slots = slots_of(filterfalse(is_discarded, tasks))
     began = {key: creation_time(slot.tasks[0]) for key, slot in slots.items()}
-    for task in filter(is_discarded, tasks):
+    for task in discarded:
         yield began.get(slot_key(task), service.meta.updated_at)
     # Without a task from its beginning, the service has been scaled to 0, or was created so.
     oldest = min(began.values(), default=service.meta.updated_at)
