@@ -33,7 +33,7 @@ _DEFAULT_IN_HELP = re.compile(r"\s*\[default: (.*)\]$")
 def blocks() -> Iterator[str]:
     """Yield the blocks of the page."""
     yield _INTRODUCTION
-    yield from _command(click.Context(main, info_name="hivewire"))
+    yield from _command(click.Context(main, info_name="hivewire", **main.context_settings))
 
 
 def describe_option(option: click.Option, context: click.Context) -> tuple[str, str]:

@@ -44,6 +44,14 @@ def options(words: list[str]) -> list[str]:
     return [word for word in words if word.startswith("--")]
 
 
+def command_context(command: click.Command) -> click.Context:
+    """Return a context with the settings of a real run.
+
+    click caches a command's help option, so a bare context would take `-h` from later tests.
+    """
+    return click.Context(command, **main.context_settings)
+
+
 def _find_command(command: str) -> tuple[click.Command, list[str]]:
     """Return the subcommand that a command line selects, and the remaining words."""
     found: click.Command = main
@@ -58,7 +66,7 @@ def _find_command(command: str) -> tuple[click.Command, list[str]]:
 
 def assert_hivewire_command_exists(command: str) -> None:
     found, words = _find_command(command)
-    parameters = found.get_params(click.Context(found))
+    parameters = found.get_params(command_context(found))
     known = {name for parameter in parameters for name in parameter.opts}
     assert known.issuperset(options(words)), command
 
@@ -68,7 +76,7 @@ def usage_error(command: str) -> str:
     found, words = _find_command(command)
     if isinstance(found, click.Group):
         return ""  # a placeholder stands for the subcommand
-    parser = found.make_parser(click.Context(found))
+    parser = found.make_parser(command_context(found))
     try:
         values, extra, _ = parser.parse_args([it for it in words if it[0] not in "<>"])
     except click.UsageError as error:

@@ -8,12 +8,12 @@ import shlex
 import subprocess
 from dataclasses import replace
 
-import click
 import pytest
 
 from cluster.cli.commands.service import service
 from cluster.model.service import ServiceSpec
 from tests.support.prerequisites import DOCKER, requires
+from tests.unit.advice import command_context
 from tests.unit.cli.conftest import Shell
 
 pytestmark = requires(DOCKER)
@@ -83,7 +83,7 @@ def test_command_has_every_flag_of_the_docker_cli(command: str) -> None:
     text = subprocess.check_output(["docker", "service", command, "--help"], text=True)
     expected = set(re.findall(r"^ {2,6}(?:-\w, )?(--[\w-]+)", text, re.MULTILINE))
     expected |= set(re.findall(r"^  (-\w), ", text, re.MULTILINE))
-    parameters = service.commands[command].get_params(click.Context(service))
+    parameters = service.commands[command].get_params(command_context(service))
     assert "--no-trunc" in expected or len(expected) > 60
     # Memory swap settings came after API version 1.51.
     missing = expected - {flag for it in parameters for flag in it.opts}
