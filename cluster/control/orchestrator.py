@@ -178,7 +178,8 @@ def _decide_tasks(context: _Context, service: Service, stored: Sequence[Task]) -
         layout = _global_layout(context, service, tasks, updates)
     else:
         layout = _replicated_layout(context, service, tasks, updates)
-    rollout = Rollout(service, [*layout.active, *layout.deferred], context.clock)
+    slots = [*layout.active, *layout.deferred]
+    rollout = Rollout(service, slots, context.snapshot.nodes, context.clock)
     step = rollout.next_step(lambda: _rollback_problem(context.snapshot, service))
     if step is not None:  # a rollback may change the set of slots
         after = apply(context.snapshot, [step], context.snapshot.index + 1)
@@ -224,7 +225,7 @@ def _decide_job(
         free = max(0, service.spec.concurrency_max - busy)
     changes += [
         *layout.changes,
-        *updates.update(layout.active, Rollout(service, (), context.clock)),
+        *updates.update(layout.active, Rollout(service, (), {}, context.clock)),
     ]
     changes += [updates.new_task(key) for key in layout.vacant[:free]]
     if any(isinstance(it, PutTask) for it in changes):  # a first attempt or a retry

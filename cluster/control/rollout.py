@@ -18,7 +18,7 @@ Source: SwarmKit manager/orchestrator/update/updater.go (states, messages, failu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from cluster.control.clock import DeadlineClock, wait_start
@@ -35,6 +35,8 @@ from cluster.control.slots import (
     serving_since,
     should_run,
 )
+from cluster.model.ids import NodeId
+from cluster.model.node import Availability, Node, can_start_tasks
 from cluster.model.service import (
     FailureAction,
     Service,
@@ -85,11 +87,24 @@ def _is_rollback(service: Service) -> bool:
     return status is not None and status.state in _ROLLBACKS
 
 
+def _is_vacant(slot: Slot) -> bool:
+    """Return whether a slot waits for a node, and had lost its task without the update's doing."""
+    task = slot.newest
+    return task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor
+
+
 class Rollout:
     """Evaluates the progress of one service's rolling update during one orchestrator pass."""
 
-    def __init__(self, service: Service, slots: Sequence[Slot], clock: DeadlineClock) -> None:
+    def __init__(
+        self,
+        service: Service,
+        slots: Sequence[Slot],
+        nodes: Mapping[NodeId, Node],
+        clock: DeadlineClock,
+    ) -> None:
         self._service = service
+        self._nodes = nodes
         self._config = config_of(service)
         self._slots = slots
         self._clock = clock
@@ -185,22 +200,41 @@ class Rollout:
         if is_ended(task.status.state):
             is_over = task.status.state in SELF_TERMINATED and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
-        if task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor:
+        if _is_vacant(slot):
             # The slot could not be scheduled before the update either, or its node is unavailable.
-            wait_s = max(served_s, START_MAX_S if self._awaits_node(slot) else PLACING_S)
+            wait_s = max(served_s, START_MAX_S if self._awaited_node(slot) else PLACING_S)
             return self._clock.is_past(wait_start(creation_time(task), now) + wait_s)
         return False
 
-    def _awaits_node(self, slot: Slot) -> bool:
-        """Return whether the slot's task is waiting for the slot's previous node to return."""
-        earlier, spec = slot.tasks[:-1], self._service.spec
-        if is_node_bound(spec.task, spec.settings) or is_at_most_one(spec.task, spec.settings):
-            return any(it.serving_since or is_interruption(it.status) for it in earlier)
-        return bool(earlier) and is_interruption(earlier[-1].status)
+    def _awaited_node(self, slot: Slot) -> NodeId | None:
+        """Return the slot's previous node, if the slot's task may be waiting for it to return."""
+        started = [it for it in slot.tasks[:-1] if it.serving_since or is_interruption(it.status)]
+        if not started:
+            return None
+        task, settings = self._service.spec.task, self._service.spec.settings
+        is_tied = is_node_bound(task, settings) or is_at_most_one(task, settings)
+        return started[-1].node if is_tied or is_interruption(started[-1].status) else None
 
     def _failure(self, slot: Slot) -> Task | None:
         """Return the first failed task that this update created for `slot`, if any."""
-        return next((task for task in slot.tasks if self._has_failed(task)), None)
+        if failed := next(filter(self._has_failed, slot.tasks), None):
+            return failed
+        return slot.newest if self._misses_returned_node(slot) else None
+
+    def _misses_returned_node(self, slot: Slot) -> bool:
+        """Return whether a new task stays unscheduled although the node that it awaited is back."""
+        task, node_id = slot.newest, self._awaited_node(slot)
+        node = self._nodes.get(node_id) if node_id else None
+        if node is None or not (_is_vacant(slot) and self._is_new(task)):
+            return False
+        is_back = can_start_tasks(node) and node.spec.availability is Availability.ACTIVE
+        # The only manager stays READY during its reboot, so nothing else dates its return.
+        is_settled = not node.description.has_just_rebooted
+        # An old task can hold a volume or a port for its whole grace period.
+        is_cleared = all(is_ended(it.status.state) for it in slot.tasks[:-1])
+        if not (is_back and is_settled and is_cleared):
+            return False
+        return self._clock.is_past(max(node.meta.updated_at, creation_time(task)) + UNPLACED_MAX_S)
 
     def _has_failed(self, task: Task) -> bool:
         if is_outdated(self._service, task):

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.control.rollout import UNPLACED_MAX_S
 from cluster.control.slots import is_live, is_serving
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import UpdateState
@@ -177,6 +178,31 @@ def test_update_waits_for_a_rebooting_node_and_does_not_fail() -> None:
     cluster.handle("at 310\nrun\nat 320\nrun")
     assert cluster.update_state() is UpdateState.COMPLETED
     assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["new", "new"]
+
+
+@pytest.mark.parametrize("options", ["", "volumes=data"])
+def test_update_that_fits_no_node_is_rolled_back_once_the_rebooted_node_is_back(
+    options: str,
+) -> None:
+    cluster = Cluster(options, nodes="a")
+    cluster.shut_down("a")
+    cluster.handle(f"service web {options} constraints=node.hostname==none update=action:rollback")
+    cluster.handle("run\nat 300\nrun")
+    cluster.boot("a")
+    assert cluster.update_state() is UpdateState.UPDATING
+    cluster.register("a")  # it ends the period after its reboot
+    cluster.run()
+    assert cluster.placement() == "a"
+
+
+def test_update_that_fits_no_node_is_paused_once_the_bound_node_is_back() -> None:
+    cluster = Cluster("volumes=data", nodes="ab")
+    cluster.handle("node a state=down\nrun")
+    cluster.handle("service web volumes=data constraints=node.hostname==none\nrun\nat 300\nrun")
+    cluster.handle(f"node a\nrun\nat {300 + UNPLACED_MAX_S - 1}\nrun")
+    assert cluster.update_state() is UpdateState.UPDATING
+    cluster.handle(f"at {300 + UNPLACED_MAX_S + 1}\nrun")
+    assert cluster.update_state() is UpdateState.PAUSED
 
 
 def test_update_that_stops_waiting_for_a_node_says_so() -> None:

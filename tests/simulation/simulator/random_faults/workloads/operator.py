@@ -215,16 +215,18 @@ class Operator:
             await asyncio.sleep(RETRY_S)
         raise FaultError("the faults do not end")
 
-    async def expect(self, description: str, check: Callable[[], Awaitable[T]]) -> T:
+    async def expect(
+        self, description: str, check: Callable[[], Awaitable[T]], limit_s: float = OUTCOME_S
+    ) -> T:
         """Poll until `check` returns a true value, which only faults may delay, and return it."""
         began_at = self.now
 
         async def attempt() -> T:
             if result := await check():
                 return result
-            due_at = self.now - OUTCOME_S
+            due_at = self.now - limit_s
             is_late = began_at < due_at and self.disturbances.is_calm_since(due_at)
-            assert not is_late, f"not within {OUTCOME_S:g} s without a fault: {description}"
+            assert not is_late, f"not within {limit_s:g} s without a fault: {description}"
             raise FaultError(description)
 
         return await self.retry(attempt)

@@ -7,7 +7,13 @@ from collections.abc import Callable
 from functools import partial
 
 from cluster.client.json_object import JsonObject
-from tests.simulation.simulator.random_faults.workloads.operator import Operator, allowing
+from cluster.control.rollout import UNPLACED_MAX_S
+from cluster.node.member.shutdown import JUST_REBOOTED_S
+from tests.simulation.simulator.random_faults.workloads.operator import (
+    OUTCOME_S,
+    Operator,
+    allowing,
+)
 from tests.simulation.simulator.random_faults.workloads.specs import (
     Pace,
     Spec,
@@ -22,13 +28,14 @@ START_TIMES_S = (0, 0, 25, 40)
 """The longest one exceeds the time for which a node waits for a task's port."""
 STOP_TIMES_S = (0, 0, 50)
 ORDERS = ("start-first", "stop-first")
+UNSCHEDULABLE = "fits no node"
 FLAWS: dict[str, Callable[[Spec], Spec]] = {
     "crashes": partial(with_container, Command=["sh", "-c", "sleep 1; exit 1"]),
     "exits with status 0": lambda spec: with_task(
         with_container(spec, Command=["true"]), RestartPolicy={"Condition": "on-failure"}
     ),
     "has no such program": partial(with_container, Command=["no-such-program"]),
-    "fits no node": lambda spec: with_constraints(spec, "node.labels.missing==true"),
+    UNSCHEDULABLE: lambda spec: with_constraints(spec, "node.labels.missing==true"),
 }
 FINAL_STATES = {"pause": "paused", "continue": "completed", "rollback": "rollback_completed"}
 """How a failing update ends with each failure action."""
@@ -87,10 +94,12 @@ async def check_failing_update(operator: Operator, name: str, flaw: str, action:
             "Mode": before.get("Mode"),
             "UpdateConfig": {"Parallelism": 1, "Order": order, "FailureAction": action},
         }
-        began_at = operator.now
+        began_at, limit_s = operator.now, OUTCOME_S
+        if flaw == UNSCHEDULABLE:  # the manual's limits, for one replica after the other
+            limit_s = JUST_REBOOTED_S + UNPLACED_MAX_S * before.number("Mode.Replicated.Replicas")
         try:
             await operator.update(path, flawed)
-            service = await expect_end_of_update(operator, name)
+            service = await expect_end_of_update(operator, name, limit_s)
             if " without " not in service.text("UpdateStatus.Message"):  # a task had no node
                 await _check_failure_action(operator, before, service, action, began_at)
         finally:
@@ -98,7 +107,9 @@ async def check_failing_update(operator: Operator, name: str, flaw: str, action:
             await operator.retry(lambda: operator.update(path, _good_spec(operator, name, Pace())))
 
 
-async def expect_end_of_update(operator: Operator, name: str) -> JsonObject:
+async def expect_end_of_update(
+    operator: Operator, name: str, limit_s: float = OUTCOME_S
+) -> JsonObject:
     """Return the service once its update has completed, paused or rolled back."""
 
     async def read_if_ended() -> list[JsonObject]:
@@ -106,7 +117,7 @@ async def expect_end_of_update(operator: Operator, name: str) -> JsonObject:
         has_ended = service.text("UpdateStatus.State").endswith(("completed", "paused"))
         return [service] if has_ended else []
 
-    return (await operator.expect(f"the update of {name} ends", read_if_ended))[0]
+    return (await operator.expect(f"the update of {name} ends", read_if_ended, limit_s))[0]
 
 
 async def expect_running(operator: Operator, spec: JsonObject) -> None:
