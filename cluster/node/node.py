@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -187,6 +187,13 @@ class Node:
         """Return the agent, or None unless it is running and has the cluster information."""
         agent = self._agent
         return agent if agent is not None and agent.is_started else None
+
+    def absent_since(self, nodes: Iterable[str]) -> dict[str, float]:
+        """Return the Unix time since which gossip has missed each node. Omit the live ones."""
+        if (agent := self.agent()) is None:
+            return {}
+        absent = self._lifecycle.absences.since(agent.peer, nodes)
+        return {node: agent.peer.unix_s(since) for node, since in absent.items()}
 
     async def change_container(self, request: StandaloneRequest) -> None:
         """Commit a change to a standalone container of this node, through a manager if necessary.

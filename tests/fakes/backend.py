@@ -13,7 +13,7 @@ import socket
 import tempfile
 import uuid
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager
 from dataclasses import replace
 from functools import cache
@@ -322,6 +322,9 @@ class MemoryBackend:
 
     def agent(self) -> LocalAgent | None:
         return None if self._membership.node is None else self
+
+    def absent_since(self, nodes: Iterable[str]) -> dict[str, float]:  # noqa: ARG002
+        return {}
 
     def local_tasks(self) -> LocalTasks:
         state = self.snapshot()

@@ -315,6 +315,10 @@ class LocalNode(NodeContext, Protocol):
         """
         ...
 
+    def absent_since(self, nodes: Iterable[str]) -> Mapping[str, float]:
+        """Return the Unix time since which gossip has missed each node. Omit the live ones."""
+        ...
+
     async def change_container(self, request: StandaloneRequest) -> None:
         """Create, change or remove a standalone container on this node.
 

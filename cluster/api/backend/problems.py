@@ -41,13 +41,10 @@ def _gossip_states(
     """Return the node IDs for the fields `alive`, `silent` and `long_absent` of `Observations`."""
     if (agent := backend.agent()) is None:
         return set(), set(), set()
-    peer, limit = agent.gossip().peer, backend.now() - CHANGE_TIMEOUT_S
-    members = peer.members()
-    recent = {it.node_id for it in members if peer.unix_s(it.since) >= limit}
+    members, limit = agent.gossip().peer.members(), backend.now() - CHANGE_TIMEOUT_S
+    absent = backend.absent_since({*snapshot.nodes, *(it.node_id for it in members)})
+    long_absent = {node for node, since in absent.items() if since < limit}
     alive = {it.node_id for it in members if it.state.name == "ALIVE"}
     suspected = {it.node_id for it in members if it.state.name == "SUSPECT"}
     gone = {it.node_id for it in members if it.state.name in ("DEAD", "LEFT")}
-    silent = gone | (suspected - recent)
-    if len(recent) == len(members):  # this node is a member too, so its gossip has just started
-        return alive, silent, set()
-    return alive, silent, set[str](snapshot.nodes) - alive - recent
+    return alive, gone | (suspected & long_absent), long_absent

@@ -35,6 +35,7 @@ from cluster.model.errors import (
 from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId
 from cluster.node.member import addresses
+from cluster.node.member.absences import Absences
 from cluster.node.member.cluster_member import ClusterMember
 from cluster.node.member.enrollment import Enrollment
 from cluster.node.member.host_system import HostSystem
@@ -87,6 +88,7 @@ class MembershipLifecycle:
         self.member: ClusterMember | None = None
         self.present = asyncio.Event()
         """Set while `member` is not None."""
+        self.absences = Absences()
         self._config = config
         self._new_member = new_member
         self._system = system
@@ -338,6 +340,8 @@ class MembershipLifecycle:
             self.present.clear()
             await asyncio.sleep(RECHECK_S)
         finally:
+            if (agent := member.agent) is not None:
+                self.absences.remember(agent.peer, (it.id for it in agent.info.nodes))
             await member.close()
 
     async def _force_new_cluster(self, request: InitRequest) -> NodeId:

@@ -91,6 +91,22 @@ def test_restarted_manager_names_a_dead_node_while_leaders_change(world: World) 
 
 
 @simulated
+def test_restarted_manager_names_a_dead_node_although_its_gossip_restarts(world: World) -> None:
+    """A new address, role or root CA restarts the gossip and the leader, with their timers."""
+    m1, w1 = SimulatedCluster.form(world, 1, 1).nodes
+    machine = world.machines["m1"]
+    time.sleep(NAMED_S)
+    m1.stop_daemon()
+    w1.power_off()
+    m1.start_daemon()  # its gossip has never seen w1
+    time.sleep(NAMED_S / 4)
+    for address in ("192.0.2.101", "192.0.2.102"):
+        m1.change_address(address)
+        time.sleep(NAMED_S / 4)
+    assert [it.kind for it in machine.problems()] == ["node-unreachable"]
+
+
+@simulated
 def test_no_service_looks_healthy_while_the_leader_waits_for_a_hung_majority(world: World) -> None:
     m1, _, m3 = SimulatedCluster.form(world, 3, 0).nodes
     leader = world.machines["m1"]
