@@ -23,7 +23,8 @@ write_files:
       file=/var/cache/apt/archives/hivewire.deb
       curl --fail --silent --show-error --location --proto =https --retry 5 --output $file \
         "$packages/hivewire_$version%2Bpy${python}_$(dpkg --print-architecture).deb"
-      DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=300 install $file
+      DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=300 \
+        -o DPkg::Options::=--force-confold install $file
       rm -f $file
       hivewire doctor
       # Retry while the manager boots. echo is a shell builtin, so ps does not show the token.

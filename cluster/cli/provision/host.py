@@ -19,9 +19,11 @@ from cluster.linux.default_paths import SYSTEM_API_SOCKET
 from cluster.model.syntax.text import printable
 from cluster.model.version import VERSION
 
-# needrestart is suspended because it would restart the host's other services.
+# needrestart is suspended because it would restart the host's other services. Even without a
+# terminal, dpkg asks about a configuration file that the operator has written, and then fails.
 _APT = (
     "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y -o DPkg::Lock::Timeout=300"
+    " -o DPkg::Options::=--force-confold"
 )
 _PYTHON = "/usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=\".\")'"
 _SCRATCH = """
@@ -311,7 +313,7 @@ def _apt_install(what: str) -> str:
     dependencies. apt also refuses to run until an interrupted installation has been completed.
     """
     return (
-        "DEBIAN_FRONTEND=noninteractive dpkg --configure -a || true; "
+        "DEBIAN_FRONTEND=noninteractive dpkg --force-confold --configure -a || true; "
         f"{_APT} update >/dev/null || true; {_APT} install --no-remove {what}"
     )
 

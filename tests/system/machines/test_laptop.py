@@ -141,6 +141,8 @@ def test_interrupted_init_completes_on_a_minimal_server(site: Site, tmp_path: Pa
             " echo 'APT::Install-Recommends false;' >/etc/apt/apt.conf; apt-get -qq update;"
             f" apt-get -qq remove {' '.join(missing)}; rm -rf /var/lib/apt/lists/*"
         )
+        # dpkg would ask whether to replace this file with the one in the package.
+        server.run("mkdir -p /etc/haproxy; echo '# edited' >/etc/haproxy/haproxy.cfg")
         laptop.run("systemd-run --unit init --uid root hivewire machine init admin@bare")
         wait_until("the build starts", lambda: server.run("find /var/cache -name tools"))
         laptop.run("systemctl kill --signal KILL init")
@@ -148,3 +150,5 @@ def test_interrupted_init_completes_on_a_minimal_server(site: Site, tmp_path: Pa
         assert nodes(laptop) == {"bare": "Ready Active Leader"}
         assert server.run("find /var/cache -name 'hivewire*'") == ""
         server.run("crun --version; haproxy -v; ! systemctl is-enabled haproxy")
+        assert server.run("cat /etc/haproxy/haproxy.cfg") == "# edited"
+        assert server.run("dpkg --status haproxy | grep ^Status") == "Status: install ok installed"

@@ -19,7 +19,8 @@
     set -e
     apt-get -q update || true
     had_haproxy=$(command -v haproxy || true)
-    apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-remove ./{{ hivewire_file | quote }}
+    apt-get -q -y -o DPkg::Lock::Timeout=300 -o DPkg::Options::=--force-confold \
+      install --no-remove ./{{ hivewire_file | quote }}
     # The daemon runs its own HAProxy, so the unit that Debian enables would only use memory.
     [ -n "$had_haproxy" ] || systemctl disable -q --now haproxy || true
     rm -f {{ hivewire_file | quote }}
