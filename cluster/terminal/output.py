@@ -9,8 +9,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -42,6 +42,22 @@ class Table:
     """The fields that a narrow terminal may omit, the least important first."""
 
 
+@dataclass(slots=True)
+class _Display:
+    """Progress bars that are on the screen."""
+
+    render: DrawBars
+    bars: Sequence[Bar] = ()
+
+    def draw(self, bars: Sequence[Bar]) -> None:
+        self.bars = bars
+        self.render(bars)
+
+
+_displays: list[_Display] = []
+"""The open progress displays. Each redraws the last lines, so it would overwrite other text."""
+
+
 def with_problems(table: Table, objects: Sequence[JsonObject]) -> Table:
     """Add the field `Problem` to each object's row, and its column if an object has a problem."""
     rows: list[Row] = []
@@ -63,24 +79,35 @@ def echo(text: str, *, err: bool = False) -> None:
     """Print text that may come from the cluster, to standard error if `err` is true.
 
     On a terminal, control characters other than newline and tab are replaced with spaces.
+    The text appears above any progress bars.
     """
     if (sys.stderr if err else sys.stdout).isatty():
         text = _LINE_CONTENT.sub(lambda match: printable(match[0]), text)
+    for display in _displays:
+        display.render(())
     click.echo(text, err=err)
+    for display in _displays:
+        display.render(display.bars)
 
 
-def progress_display(
-    *, quiet: bool = False, err: bool = False
-) -> AbstractContextManager[DrawBars | None]:
-    """Return a context that yields a function to draw progress bars, on standard error if `err`.
+@contextmanager
+def progress_display(*, quiet: bool = False, err: bool = False) -> Generator[DrawBars | None]:
+    """Yield a function to draw progress bars, on standard error if `err`.
 
     It yields None if `quiet` is true or the output is not a terminal.
     """
     if quiet or not is_terminal(err=err):
-        return nullcontext()
+        yield None
+        return
     from cluster.terminal.console import progress_bars  # noqa: PLC0415  (imports rich)
 
-    return progress_bars(err=err)
+    with progress_bars(err=err) as render:
+        display = _Display(render)
+        _displays.append(display)
+        try:
+            yield display.draw
+        finally:
+            _displays.remove(display)
 
 
 def show(table: Table, style: str, *, quiet: bool = False) -> None:

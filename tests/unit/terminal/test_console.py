@@ -79,6 +79,40 @@ def test_untrusted_text_cannot_inject_markup_or_control_sequences(
     assert SHOWN in capsys.readouterr().out
 
 
+def screen(output: str) -> list[str]:
+    """Return the lines that a terminal shows. rich redraws by erasing lines and moving up."""
+    lines, row = [""], 0
+    for piece in re.findall(r"\x1b\[[?\d;]*\w|[^\r]", output):
+        if piece == "\n":
+            row += 1
+            lines.append("")
+        elif piece == "\x1b[1A":
+            row -= 1
+        elif piece == "\x1b[2K":
+            lines[row] = ""
+        elif len(piece) == 1:
+            lines[row] += piece
+    return [" ".join(line.split()) for line in lines if line]
+
+
+@pytest.mark.parametrize("err", [False, True])
+def test_message_appears_above_the_progress_bars(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, *, err: bool
+) -> None:
+    use_terminal(monkeypatch)
+    monkeypatch.setattr(sys, "stderr", sys.stdout)
+    with progress_display() as draw:
+        assert draw
+        echo("first", err=err)
+        draw([("db", 0, 0, "starting"), ("migrate", 0, 0, "pending")])
+        echo("second", err=err)
+        draw([("db", 0, 0, "running"), ("migrate", 0, 0, "complete")])
+        echo("third", err=err)
+    echo("done")
+    shown = screen(capsys.readouterr().out)
+    assert shown == ["first", "second", "third", "db running", "migrate complete", "done"]
+
+
 def test_pull_draws_one_bar_per_layer() -> None:
     messages = [
         {"id": "abc", "status": "Pulling fs layer"},
