@@ -108,10 +108,15 @@ def _text(value: object) -> str:
             return f"{name} {_text(cast('Json', value).get('File'))}"
         case dict():
             fields = cast("Json", value)
-            text = " ".join(f"{key}={_text(item)}" for key, item in fields.items())
+            text = " ".join(_field_text(key, item) for key, item in fields.items())
         case _:
             text = json.dumps(value)
     return text if len(text) <= TEXT_CHARS_MAX else f"{text[: TEXT_CHARS_MAX - 1]}…"
+
+
+def _field_text(key: str, value: object) -> str:
+    is_permissions = key == "Mode" and isinstance(value, int)
+    return f"{key}={value:04o}" if is_permissions else f"{key}={_text(value)}"
 
 
 def render(changes: list[StackChange]) -> list[str]:

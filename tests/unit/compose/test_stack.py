@@ -238,6 +238,13 @@ def test_difference_names_both_versions_of_a_file() -> None:
     assert [it.split()[1:3] for it in differences(old, new)] == [["-", "s_a-01"], ["+", "s_a-02"]]
 
 
+def test_difference_shows_file_permissions_in_octal() -> None:
+    secret = {"SecretName": "key", "File": {"Name": "key", "Mode": 0o400}}
+    assert differences({}, {"Secrets": [secret]}) == ("Secrets: + key Name=key Mode=0400",)
+    tmpfs = {"TmpfsOptions": {"Mode": 0o1777}}
+    assert differences({}, {"Mounts": [tmpfs]}) == ("Mounts: + TmpfsOptions=Mode=1777",)
+
+
 @pytest.mark.parametrize("text", ["1e3", "089", "0o7", "_1", "a\x85b"])
 def test_written_string_round_trips(text: str) -> None:
     written = write_yaml({"services": {"a": {"image": "x", "environment": {"A": text}}}})
