@@ -68,6 +68,8 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         except CliError:
             directory.rmdir()
             raise
+        # The default directory is often inside a project, where `git add .` would commit the key.
+        write_private(directory / ".gitignore", b"*\n")
         write_private(directory / KEY_FILE, request.key)
         write_private(directory / CERTIFICATE_FILE, created.text("Certificate").encode())
         write_private(directory / CA_FILE, created.text("CACertificate").encode())

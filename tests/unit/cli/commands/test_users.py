@@ -6,6 +6,7 @@ import asyncio
 import re
 import socket
 import ssl
+import subprocess
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, closing
 from contextvars import Context
@@ -94,6 +95,14 @@ async def test_users_are_listed_and_their_files_private(site: Site) -> None:
     assert (site.home / "ann/key.pem").stat().st_mode & 0o777 == 0o600
     assert "exists" in await site.shell.run("user", "add", "ann", "-o", f"{site.home}/2", code=1)
     assert not (site.home / "2").exists()
+
+
+async def test_git_does_not_add_a_users_key(site: Site) -> None:
+    script = "git init -q && git add ann && git ls-files"
+    added = await asyncio.to_thread(
+        subprocess.check_output, ["sh", "-c", script], cwd=site.home, text=True
+    )
+    assert added == ""
 
 
 async def test_recovery_lists_what_it_admits_again(
