@@ -7,6 +7,7 @@ usually refers to a Docker Engine. `cluster.client.contexts` selects hivewire's 
 
 from __future__ import annotations
 
+import errno
 import grp
 import os
 import socket
@@ -144,6 +145,14 @@ class Endpoint:
                 "unset it to use your context, or create a cluster with `hivewire machine init "
                 "USER@HOST`. `hivewire local status --dir DIR` lists the sockets of a local "
                 "cluster."
+            )
+        return self._explain_tcp(error)
+
+    def _explain_tcp(self, error: OSError) -> str:
+        if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
+            return (
+                f"({error.strerror or error}). Check that the host is up and that its firewall "
+                f"allows TCP port {self._address[1]}, or connect to another manager."
             )
         if not isinstance(error, ssl.SSLCertVerificationError):
             return (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import re
 import socket
 import ssl
@@ -13,7 +14,7 @@ from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
@@ -103,6 +104,18 @@ async def test_git_does_not_add_a_users_key(site: Site) -> None:
         subprocess.check_output, ["sh", "-c", script], cwd=site.home, text=True
     )
     assert added == ""
+
+
+async def test_unanswered_connection_is_not_blamed_on_the_listener(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for error in (TimeoutError("timed out"), OSError(errno.EHOSTUNREACH, "No route to host")):
+        monkeypatch.setattr(socket, "create_connection", Mock(side_effect=error))
+        with pytest.raises(DaemonUnreachableError, match=f"firewall allows TCP port {site.port}"):
+            await site.get("ann", "/info")
+    monkeypatch.setattr(socket, "create_connection", Mock(side_effect=ConnectionRefusedError))
+    with pytest.raises(DaemonUnreachableError, match="api-listen"):
+        await site.get("ann", "/info")
 
 
 async def test_recovery_lists_what_it_admits_again(
