@@ -25,7 +25,7 @@ services:
       POSTGRES_PASSWORD_FILE: /run/secrets/db_password
     secrets: [db_password]
     volumes: ["data:/var/lib/postgresql/data"]
-    healthcheck: {test: pg_isready -h localhost, start_period: 2m}
+    healthcheck: {test: pg_isready -h localhost -U postgres, start_period: 2m}
     deploy:
       placement: {constraints: [node.labels.disk == database]}
   migrate:
