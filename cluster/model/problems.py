@@ -65,8 +65,9 @@ REMEDIES: Mapping[str, str] = {
     ),
     Reason.RESOURCES: "Lower the reservations (deploy.resources.reservations), or add a node",
     Reason.VOLUME: (
-        "Bring back or activate the volume's node, and check that it meets the service's "
-        "constraints. If it is lost, remove it with `hivewire node rm --force LOST`. Then run "
+        "Unless the volume's node was removed, bring it back or activate it, and check that it "
+        "meets the service's constraints. If it is lost, remove it with `hivewire node rm --force "
+        "LOST`. Once it is removed, run "
         "`hivewire volume restore VOLUME --node NODE --from LOST <FILE` with an export, or "
         "`hivewire volume release VOLUME --node LOST` to start with an empty volume"
     ),
