@@ -26,6 +26,9 @@ _APT = (
     " -o DPkg::Options::=--force-confold"
 )
 _PYTHON = "/usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=\".\")'"
+_HAS_UNCONFIGURED_PACKAGES = (
+    "dpkg-query -W -f '${db:Status-Status}\\n' | grep -Eqx 'unpacked|half-configured'"
+)
 _SCRATCH = """
 exec 9</var/cache
 flock 9
@@ -144,12 +147,16 @@ def install(
 
 
 def _prepare(remote: RemoteShell) -> tuple[str, str]:
-    """Install Python if it is missing, and return its version and the host's architecture."""
+    """Make apt and Python usable, and return Python's version and the host's architecture."""
     if not _succeeds(remote, "command -v apt-get && test -d /run/systemd/system"):
         raise remote.failure(
             "the installation requires apt and a running systemd. Install hivewire manually, start "
             "its daemon, and run this command again without --package"
         )
+    # dpkg can have installed hivewire, and then have failed at a package that it recommends.
+    if _succeeds(remote, _HAS_UNCONFIGURED_PACKAGES):
+        print_step(remote, "completing an interrupted installation")
+        remote.run(_apt_install("--fix-broken"))
     if not _succeeds(remote, "test -x /usr/bin/python3"):
         print_step(remote, "installing python3")
         remote.run(_apt_install("python3"))

@@ -152,3 +152,7 @@ def test_interrupted_init_completes_on_a_minimal_server(site: Site, tmp_path: Pa
         server.run("crun --version; haproxy -v; ! systemctl is-enabled haproxy")
         assert server.run("cat /etc/haproxy/haproxy.cfg") == "# edited"
         assert server.run("dpkg --status haproxy | grep ^Status") == "Status: install ok installed"
+
+        server.run("cd /srv/apt; dpkg --unpack $(apt-cache show crun | sed -n 's/^Filename: //p')")
+        laptop.run("hivewire machine init admin@bare")
+        assert server.run("dpkg --status crun | grep ^Status") == "Status: install ok installed"
