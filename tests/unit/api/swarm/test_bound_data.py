@@ -44,6 +44,8 @@ def bind(source: str, target: str = "/db") -> Mount:
 
 
 DATA = volume("data")
+NEW = volume("new")
+READ_ONLY = structs.replace(DATA, is_read_only=True)
 PER_SLOT = volume("data{{.Task.Slot}}")
 
 
@@ -102,6 +104,16 @@ def restore(world: World, name: str, node: NodeId = NODE) -> None:
     end_restore(world)
 
 
+def stopped(it: Service) -> Service:
+    return replace(it, spec=replace(it.spec, replicas=0))
+
+
+def with_previous_managers(world: World) -> World:
+    """Lower the protocol level to one at which restores are not recorded."""
+    world.snapshot = replace(world.snapshot, level=CURRENT_COPIES.level - 1)
+    return world
+
+
 LOST_VOLUMES = {
     "no mount": (service(DATA), service()),
     "other source": (service(DATA), service(volume("other"))),
@@ -120,6 +132,10 @@ LOST_VOLUMES = {
     "other host path": (service(bind("/a"), labels=BOUND), service(bind("/b"), labels=BOUND)),
     "label removed": (service(bind("/a"), labels=BOUND), service(bind("/a"))),
     "global": (service(DATA, mode=ServiceMode.GLOBAL), service(mode=ServiceMode.GLOBAL)),
+    "global with a template": (
+        service(PER_SLOT, mode=ServiceMode.GLOBAL),
+        service(volume("data1"), mode=ServiceMode.GLOBAL),
+    ),
     "job": (
         service(DATA, mode=ServiceMode.REPLICATED_JOB),
         service(mode=ServiceMode.REPLICATED_JOB),
@@ -133,7 +149,7 @@ def test_spec_that_loses_a_bound_volume_is_rejected(case: str, meanwhile: str) -
     before, after = LOST_VOLUMES[case]
     world = running(before)
     if meanwhile == "scaled to 0":
-        deploy(world, replace(before, spec=replace(before.spec, replicas=0)))
+        deploy(world, stopped(before))
     elif meanwhile == "removed":
         world.handle("delete service db\nrun")
     message = refusal(world, after)
@@ -149,6 +165,7 @@ def test_spec_that_loses_a_bound_volume_is_rejected(case: str, meanwhile: str) -
         [volume("data", "/db/data")],
         [DATA, volume("inner", "/db/data")],
         [DATA, volume("", "/db/data")],
+        [DATA, volume("named.sock", "/db/data")],
         [DATA, Mount(MountKind.TMPFS, "/db/data")],
         [DATA, bind("/srv/empty", "/db/data/")],
     ],
@@ -230,7 +247,7 @@ def test_copy_is_outdated_once_its_original_was_used_again(
     begin_restore(world, "new")
     if not is_during_the_copy:
         end_restore(world)
-    deploy(world, writer, replace(writer, spec=replace(writer.spec, replicas=0)))
+    deploy(world, writer, stopped(writer))
     if is_during_the_copy:
         end_restore(world)
     assert OUTDATED in refusal(world, service(volume("new")))
@@ -306,8 +323,7 @@ def test_move_of_two_volumes_begins_and_is_aborted_without_a_record_of_copies() 
 
 
 def test_managers_of_the_previous_release_get_the_same_bindings_from_a_restore() -> None:
-    world = running(service(DATA), service(DATA, replicas=0))
-    world.snapshot = replace(world.snapshot, level=CURRENT_COPIES.level - 1)
+    world = with_previous_managers(running(service(DATA), service(DATA, replicas=0)))
     before = world.snapshot.volumes
     begin_restore(world, "new")
     assert world.snapshot.volumes == before
@@ -334,6 +350,7 @@ def test_successor_must_be_restored_for_this_replica() -> None:
 def test_one_restored_volume_does_not_replace_those_of_two_replicas() -> None:
     world = running(service(PER_SLOT, replicas=2))
     assert "volume restore" not in refusal(world, service(volume("new"), replicas=2))
+    deploy(world, service(PER_SLOT, replicas=0))
     restore(world, "new")
     refusal(world, service(volume("new"), replicas=2))
     copies = refusal(world, service(volume("copy{{.Task.Slot}}"), replicas=2))
@@ -426,3 +443,163 @@ def test_volume_whose_task_never_started_is_released_without_a_stop() -> None:
     assert command.startswith("volume release")
     world.apply(release_changes(world.snapshot, "data", NODE))
     deploy(world, service())
+
+
+ADDED_VOLUME = "service db\nrun\nservice db volumes=data\ndecide"
+MAY_HAVE_WRITTEN = {
+    "tasks may overlap": (
+        "service db\nrun\nservice db volumes=data label.hivewire.at-most-one=false\ndecide"
+    ),
+    "old task has failed": f"{ADDED_VOLUME}\nreport db.1#1 failed",
+    "old task is stopping": f"{ADDED_VOLUME}\nreport db.1#2 ready\ndecide",
+    "only another replica runs its old task": (
+        "service db replicas=2\nrun\nservice db replicas=2 volumes=data\ndecide\n"
+        "report db.1#2 ready\ndecide"
+    ),
+    "earlier task has used it": f"service db volumes=data\nrun\n{ADDED_VOLUME}",
+}
+
+
+@pytest.mark.parametrize("case", MAY_HAVE_WRITTEN)
+def test_added_volume_is_released_only_after_a_stop_if_it_may_get_data(case: str) -> None:
+    world = running()
+    world.handle(MAY_HAVE_WRITTEN[case])
+    commands = printed_commands(refusal(world, service()), "To give up the data")
+    assert commands[0] == "service scale db=0"
+
+
+def test_replica_keeps_its_volume_on_a_removed_node_but_a_global_service_does_not() -> None:
+    everywhere = service(volume("cache"), name="agent", mode=ServiceMode.GLOBAL)
+    world = running(service(DATA), everywhere)
+    world.handle("remove a\nrun")
+    deploy(world, service(name="agent", mode=ServiceMode.GLOBAL))
+    message = refusal(world, service(NEW))
+    assert "volume export" not in message
+    assert "To move the data" not in message
+    world.handle("delete service db\nrun")
+    assert "in the new mode" in refusal(world, service(DATA, mode=ServiceMode.GLOBAL))
+
+
+def test_new_mode_is_accepted_if_it_mounts_the_volume_on_its_node() -> None:
+    world = running(service(DATA))
+    world.handle("delete service db\nrun")
+    deploy(world, service(DATA, mode=ServiceMode.GLOBAL))
+
+    world = running(service(volume("data1"), mode=ServiceMode.GLOBAL))
+    world.handle("delete service db\nrun")
+    deploy(world, service(PER_SLOT))
+
+
+def test_service_that_already_ignores_its_binding_remains_changeable() -> None:
+    unbound = service(DATA, labels={NODE_BOUND_LABEL: "false"})
+    world = running(service(DATA))
+    world.apply([PutService(unbound)])
+    deploy(world, stopped(unbound), service())
+
+
+def test_restored_volume_is_no_successor_if_it_would_not_bind_the_replica() -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    restore(world, "new")
+    refusal(world, service(NEW, labels={NODE_BOUND_LABEL: "false"}))
+
+
+def test_restored_volume_is_no_successor_once_an_unrelated_service_has_used_it() -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    restore(world, "new")
+    deploy(world, service(NEW, name="web"))
+    assert "new already has data of its own" in refusal(world, service(NEW))
+    assert "would not see the data" in refusal(world, job(NEW))
+
+
+def test_current_copy_may_cover_a_directory_of_its_original() -> None:
+    world = running(service(DATA), service(DATA, replicas=0))
+    restore(world, "new")
+    deploy(world, service(DATA, volume("new", "/db/inner")))
+
+
+def test_global_service_does_not_outdate_a_copy() -> None:
+    agent = service(DATA, name="agent", mode=ServiceMode.GLOBAL)
+    world = running(service(DATA), service(DATA, replicas=0), agent)
+    restore(world, "new")
+    deploy(world, service(NEW))
+
+
+def test_namesake_volume_on_another_node_is_unrelated() -> None:
+    other = service(DATA, name="other", replicas=2, constraints=("node.id==b",))
+    world = running(service(DATA), service(DATA, replicas=0))
+    world.handle("node b")
+    deploy(world, other)
+    commands = printed_commands(refusal(world, service(NEW)), "To copy the data")
+    assert "service scale other=0" not in commands
+    restore(world, "new")
+    deploy(world, service(NEW))
+    assert unmounted_volume_warnings(service(NEW).spec, world.snapshot)
+
+
+def test_no_warning_offers_to_release_a_volume_that_a_derived_job_mounts() -> None:
+    world = running(service(DATA), service(DATA, replicas=0), job(DATA))
+    assert not unmounted_volume_warnings(service().spec, world.snapshot)
+
+
+def test_warning_about_an_unmounted_volume_ignores_the_spec_that_is_replaced() -> None:
+    world = running(service(DATA))
+    assert unmounted_volume_warnings(service(NEW).spec, world.snapshot)
+
+
+def test_derived_job_may_omit_the_volume_of_its_parent() -> None:
+    deploy(running(service(DATA)), job())
+
+
+def test_derived_job_is_rejected_if_the_first_slot_has_no_data() -> None:
+    world = running(service(PER_SLOT, replicas=2), service(PER_SLOT, replicas=0))
+    world.apply(release_changes(world.snapshot, "data1", NODE))
+    assert "it would mount data1 at /db, instead of data2" in refusal(world, job(PER_SLOT))
+
+
+def test_previous_managers_accept_a_copy_only_while_its_replica_is_stopped() -> None:
+    world = with_previous_managers(running(service(DATA)))
+    restore(world, "new")
+    assert OUTDATED in refusal(world, service(NEW))
+    deploy(world, service(DATA, replicas=0), service(NEW))
+
+
+@pytest.mark.parametrize(
+    "deployed",
+    [[service(DATA), service(READ_ONLY)], [service(DATA, mode=ServiceMode.GLOBAL)]],
+    ids=["read-only", "global"],
+)
+def test_previous_managers_accept_a_copy_if_a_stop_is_needless_or_impossible(
+    deployed: list[Service],
+) -> None:
+    world = with_previous_managers(running(*deployed))
+    restore(world, "new")
+    deploy(world, service(NEW, mode=deployed[-1].spec.mode))
+
+
+def test_previous_managers_accept_no_successor_that_was_not_restored_on_the_node() -> None:
+    worker = service(DATA, name="worker")
+    world = running(service(DATA), worker, service(DATA, replicas=0))
+    world = with_previous_managers(world)
+    assert "inner mount" in refusal(world, service(DATA, volume("new", "/db/inner")))
+    world.apply([PutService(service(volume("empty"), name="worker"))])
+    world.handle("run\nnode b")
+    refusal(world, service(volume("empty")))
+    restore(world, "new", NodeId("b"))
+    refusal(world, service(NEW))
+
+
+def test_previous_managers_reject_the_way_back_to_a_restored_original() -> None:
+    world = with_previous_managers(running())
+    restore(world, "data")
+    deploy(world, service(DATA), service(READ_ONLY, name="backup"), service(DATA, replicas=0))
+    restore(world, "new")
+    deploy(world, service(NEW), service(NEW, replicas=0))
+    assert "data already has data of its own" in refusal(world, service(DATA))
+
+
+def test_restore_changes_no_binding_that_is_released_or_on_another_node() -> None:
+    world = running(service(DATA, replicas=2), service(DATA, replicas=0), nodes="ab")
+    world.apply(release_changes(world.snapshot, "data", NODE))
+    before = world.snapshot.volumes["data"]
+    restore(world, "new")
+    assert world.snapshot.volumes["data"] == before
