@@ -204,6 +204,7 @@ def test_new_mode_must_reach_the_node_of_the_volume() -> None:
     world.handle("node b\ndelete service db\nrun")
     elsewhere = service(DATA, mode=ServiceMode.GLOBAL, constraints=("node.hostname==b",))
     assert "in the new mode" in refusal(world, elsewhere)
+    assert "use constraints" in refusal(world, elsewhere)
 
     world = running(service(DATA, mode=ServiceMode.GLOBAL))
     world.handle("delete service db\nrun\nnode b")
@@ -603,3 +604,123 @@ def test_restore_changes_no_binding_that_is_released_or_on_another_node() -> Non
     before = world.snapshot.volumes["data"]
     restore(world, "new")
     assert world.snapshot.volumes["data"] == before
+
+
+COPY, MOVE = "To copy the data", "To move the data"
+ON_DISK = (("type", "none"), ("o", "bind"), ("device", "/disk"))
+LOGS = volume("logs", "/logs")
+GLOBAL = ServiceMode.GLOBAL
+HOST_PATH = service(bind("/a"), labels=BOUND)
+OTHER_PATH = service(bind("/b"), labels=BOUND)
+TRANSFERS = {
+    "volume to volume": ([service(DATA)], service(NEW), COPY),
+    "options of another mount": (
+        [service(DATA)],
+        service(NEW, structs.replace(LOGS, driver_options=ON_DISK)),
+        COPY,
+    ),
+    "no successor": ([service(DATA)], service(), None),
+    "original mounted elsewhere": ([service(DATA)], service(NEW, volume("data", "/old")), None),
+    "global": ([service(DATA, mode=GLOBAL)], service(NEW, mode=GLOBAL), None),
+    "to a host path": ([service(DATA)], OTHER_PATH, MOVE),
+    "from a host path": ([HOST_PATH], service(NEW), MOVE),
+    "to driver options": (
+        [service(DATA)],
+        service(structs.replace(NEW, driver_options=ON_DISK)),
+        MOVE,
+    ),
+    "from driver options": (
+        [service(structs.replace(DATA, driver_options=ON_DISK))],
+        service(NEW),
+        MOVE,
+    ),
+    "from a name with the node": ([service(volume("{{.Node.ID}}"))], service(NEW), MOVE),
+    "two host paths": (
+        [service(bind("/a"), bind("/c", "/logs"), labels=BOUND)],
+        service(NEW, LOGS),
+        None,
+    ),
+    "host path with another writer": (
+        [HOST_PATH, service(bind("/a"), name="worker", labels=BOUND)],
+        OTHER_PATH,
+        None,
+    ),
+    "host path with a job and an unrelated service": (
+        [
+            HOST_PATH,
+            service(bind("/a"), name="seed", labels=BOUND, mode=ServiceMode.REPLICATED_JOB),
+            service(name="web"),
+        ],
+        OTHER_PATH,
+        MOVE,
+    ),
+    "to a host path with data": (
+        [HOST_PATH, service(bind("/b"), name="web", labels=BOUND)],
+        OTHER_PATH,
+        None,
+    ),
+}
+
+
+@pytest.mark.parametrize("case", TRANSFERS)
+def test_transfer_of_the_data_is_offered_only_where_it_works(case: str) -> None:
+    deployed, changed, expected = TRANSFERS[case]
+    message = refusal(running(*deployed), changed)
+    assert [it for it in (COPY, MOVE) if it in message] == ([expected] if expected else [])
+
+
+def test_manual_move_names_its_destination() -> None:
+    world = running(HOST_PATH)
+    message = refusal(world, OTHER_PATH)
+    assert "with their owners to /b," in message
+    assert "To keep the data, mount /a at /db.\n" in message
+    assert "to the directory of a new volume new," in refusal(world, service(NEW))
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "has_copy"),
+    [
+        ([DATA], [NEW], True),
+        ([DATA], [], False),
+        ([DATA], [volume("uploads")], False),
+        ([DATA, LOGS], [NEW], False),
+    ],
+)
+def test_new_service_is_offered_a_copy_of_its_only_volume_into_an_unused_one(
+    before: list[Mount], after: list[Mount], *, has_copy: bool
+) -> None:
+    world = running(service(*before), service(volume("uploads"), name="web"))
+    world.handle("delete service db\nrun")
+    assert ("volume restore --force --node a NEW_VOLUME" in refusal(world, service(*after))) is (
+        has_copy
+    )
+
+
+def test_global_service_is_removed_or_left_running_but_never_scaled() -> None:
+    world = running(service(DATA), service(DATA, name="agent", mode=GLOBAL))
+    assert "agent=0" not in refusal(world, service(NEW))
+    message = refusal(world, service(name="agent", mode=GLOBAL))
+    assert printed_commands(message, "To give up the data")[0] == "service rm agent"
+
+
+def test_refusal_gives_up_only_the_volumes_with_the_first_cause() -> None:
+    world = running(service(DATA, LOGS))
+    message = refusal(world, service(volume("data", "/elsewhere")))
+    assert printed_commands(message, "To give up the data") == [
+        "service scale db=0",
+        "volume release --force --node a logs",
+    ]
+
+
+def test_refusal_has_only_the_advice_that_applies() -> None:
+    world = running(service(DATA))
+    message = refusal(world, service(NEW))
+    assert "mount data at /db. In a Compose file" in message
+    for advice in ("data of its own", "running meanwhile", "rollback"):
+        assert advice not in message
+    with pytest.raises(FailedPreconditionError, match="scaling replaces the spec"):
+        check_bound_data(service(NEW), world.snapshot, is_rollback=True)
+    restore(world, "new")
+    message = refusal(world, service(NEW))
+    assert "To give up whatever the copy lacks" in message
+    assert "data of its own" not in message
