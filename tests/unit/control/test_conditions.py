@@ -87,6 +87,14 @@ def test_volume_users_start_under_disk_pressure() -> None:
     assert nodes(world, "backup") == "a"
 
 
+def test_only_the_users_of_a_copy_start_on_its_node_under_disk_pressure() -> None:
+    database = "service web volumes=data replicas"
+    world = world_after(f"{database}=1", "run", FULL, f"{database}=2")
+    assert nodes(world) == "a-"
+    world.handle("service backup mode=replicated-job replicas=2 concurrent=2 volumes=data:ro\nrun")
+    assert nodes(world, "backup") == "aa"
+
+
 def test_only_containers_avoid_a_node_whose_image_store_hangs() -> None:
     services = ("service web image=nginx replicas=2", "run", "service tool image=host")
     world = world_after(HUNG, "node b", *services)

@@ -6,11 +6,15 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.model.ids import NodeId
 from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL, check_features
+from cluster.model.volume import VolumeMove
+from cluster.state.changes import BeginMove, Change, ReleaseVolume
 from cluster.state.volumes import all_bindings
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
+A, B = NodeId("a"), NodeId("b")
 FIRST = f"db:1@sha256:{'a' * 64}"
 SECOND = f"db:1@sha256:{'b' * 64}"
 
@@ -45,3 +49,19 @@ def test_image_is_recorded_after_the_upgrade_without_a_new_task(world: World) ->
 
 def test_global_service_records_no_image(world: World) -> None:
     assert images(world, f"{DB} image={FIRST} mode=global") == [""]
+
+
+@pytest.mark.parametrize(
+    "change", [ReleaseVolume("data", A), BeginMove(VolumeMove("move", ("data",), A, B, "b"))]
+)
+def test_binding_is_not_rewritten_after_a_release_or_during_a_move(
+    world: World, change: Change
+) -> None:
+    """The write could be committed after the move, and bind the replica to the source again."""
+    world.snapshot = replace(world.snapshot, level=PREVIOUS_LEVEL)
+    run(world, f"{DB} image={FIRST} restart=none", "report db.1#1 failed", "node b")
+    world.apply([change])
+    before = world.snapshot.volumes
+    world.snapshot = replace(world.snapshot, level=LEVEL)
+    run(world, "run")
+    assert world.snapshot.volumes == before

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.api.swarm.volume_bindings import release_changes
+from cluster.control.batch import decide_all
 from cluster.control.volumes.restores import plan_restore
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
@@ -186,6 +187,15 @@ def test_restore_is_possible_as_soon_as_the_lost_node_is_removed(world: World) -
     world.handle("delete node a")  # the control loops have not ended its task yet
     move = replace(RESTORE, target=NodeId("c"), target_name="c")
     assert plan_restore(world.snapshot, move, "", world.now).source == "a"
+
+
+def test_restore_ignores_a_task_that_was_assigned_to_a_removed_node(world: World) -> None:
+    world.handle(DB)
+    assignment = decide_all(world.snapshot, world.now, world.rng)
+    world.handle("remove a")
+    world.apply(assignment)
+    move = replace(RESTORE, target=NodeId("c"), target_name="c")
+    assert plan_restore(world.snapshot, move, "", world.now).target == "c"
 
 
 @pytest.mark.parametrize(("slot", "node"), [(0, "c"), (1, "a")])
