@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.api.admin.volume_moves import _starting  # pyright: ignore[reportPrivateUsage]
-from cluster.control.slots import is_live
+from cluster.control.slots import completed_replicas, has_completed, is_live
 from cluster.model.container import HealthCheck
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import TaskState
@@ -177,3 +177,45 @@ def test_volume_move_succeeds_after_status_0_only_for_a_one_off_task(
     users = world.tasks()
     world.handle(COMPLETE)
     assert bool(_starting(world.snapshot, users)) is is_awaited
+
+
+@pytest.mark.parametrize(
+    ("mode", "restart", "runs_again"),
+    [
+        ("replicated", "on-failure", False),
+        ("replicated", "any", True),
+        ("replicated-job", "on-failure", True),
+    ],
+)
+def test_new_restart_policy_repeats_only_a_job_or_a_replica_that_must_keep_running(
+    mode: str, restart: str, runs_again: bool
+) -> None:
+    world = started(f"mode={mode} restart=none")
+    world.handle(f"{COMPLETE}\nrun\nservice seed mode={mode} restart={restart}\nrun")
+    assert bool(live(world)) is runs_again
+
+
+def test_compose_service_gets_a_restart_policy_other_than_its_default() -> None:
+    world = started(COMPOSE)
+    before = live(world)
+    world.handle(f"service seed {COMPOSE} restart=none\nrun")
+    assert live(world) not in (before, [])
+
+
+def test_service_has_completed_only_when_all_of_its_replicas_have() -> None:
+    world = started(f"{SEED} replicas=2")
+    (service,) = world.snapshot.services.values()
+    for slot in (1, 2):
+        assert not has_completed(world.snapshot, service)
+        world.handle(f"report seed.{slot}#1 complete\nrun")
+        assert len(completed_replicas(world.snapshot, service)) == slot
+    assert has_completed(world.snapshot, service)
+
+
+@pytest.mark.parametrize("options", ["", SERVER, "restart=none mode=replicated-job"])
+def test_exit_of_a_server_or_a_job_is_no_completed_replica(options: str) -> None:
+    world = started(options)
+    world.handle(COMPLETE)
+    (service,) = world.snapshot.services.values()
+    assert not completed_replicas(world.snapshot, service)
+    assert not has_completed(world.snapshot, service)

@@ -177,3 +177,32 @@ def test_heartbeat_from_the_future_does_not_keep_a_node_ready_forever() -> None:
     seen = inputs(NOW + 3600)
     assert becomes(NodeState.READY, seen) is NodeState.READY
     assert becomes(NodeState.READY, seen, NOW + 3615) is NodeState.DOWN
+
+
+def test_manager_that_never_connected_is_not_deleted() -> None:
+    manager = replace(snapshot(NodeState.UNKNOWN).nodes[A], spec=NodeSpec(Role.MANAGER))
+    state = apply(Snapshot(), [PutNode(manager)], 1)
+    state = apply(state, decide(state, inputs(), NOW), 2)
+    assert state.nodes[A].message == NEVER_CONNECTED
+    assert decide(state, inputs(), NOW + UNCONNECTED_S) == []
+
+
+def test_worker_that_never_connected_is_deleted_after_its_hold_has_ended() -> None:
+    monitor, state = LivenessMonitor(), snapshot(NodeState.UNKNOWN)
+    seen = replace(inputs(started_at=NOW), unseen=[A])
+    for index, elapsed_s in enumerate((15, 999, 1000), 2):
+        state = apply(state, monitor.decide(state, seen, NOW + elapsed_s), index)
+    assert not state.nodes
+
+
+def test_new_leader_does_not_trust_gossip_over_a_session_or_before_the_reports() -> None:
+    state = snapshot(NodeState.READY)
+    assert decide(state, inputs(NOW - 20, session=True, dead=True, started_at=NOW - 5), NOW) == []
+    assert decide(state, inputs(dead=True, started_at=NOW), NOW) == []
+
+
+def test_message_says_that_a_daemon_is_restarting() -> None:
+    seen = replace(inputs(), samples={A: LivenessSample(A, NOW, True, is_restarting=True)})
+    assert decide(snapshot(NodeState.READY), seen, NOW) == [
+        SetNodeState(A, NodeState.DISCONNECTED, "the daemon is restarting", NOW)
+    ]

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.control.batch import decide_all
 from cluster.control.incremental import IncrementalBatch
-from cluster.model.task import TaskState, TaskStatus, is_ended
+from cluster.model.task import UNHEALTHY, Reason, TaskState, TaskStatus, is_ended
 from cluster.state.changes import ReportStatus
 from cluster.state.volumes import may_be_running
 from tests.support.seeds import seeds
@@ -162,3 +162,40 @@ def test_random_drains_and_updates_keep_replicas_serving(seed: int) -> None:
         world.run()
     assert serving(world) == "bbb"
     assert sum(not is_ended(it.status.state) for it in world.tasks()) == 3
+
+
+def test_move_continues_if_the_old_task_exits_after_the_new_one_has_started() -> None:
+    world = on_node_a("service web restart=none update=order:start-first")
+    world.handle(f"{DRAIN}\ndecide\nreport web.1#2 starting\nreport web.1#1 failed\nrun")
+    assert serving(world) == "b"
+
+
+def test_starting_replacement_is_kept_at_the_deadline() -> None:
+    world = on_node_a("service web update=order:start-first")
+    world.handle(f"{DRAIN}\ndecide\nreport web.1#2 starting\nat 300\nrun")
+    assert world.handle("tasks").endswith("web.1#2 RUNNING node=b")
+
+
+def test_failed_replacement_is_replaced_at_the_deadline_without_a_restart_policy() -> None:
+    world = on_node_a("service web restart=none update=order:start-first")
+    world.handle(f"{DRAIN}\ndecide\nat 299\nreport web.1#2 failed\ndecide\nat 300\nrun")
+    assert serving(world) == "b"
+
+
+def test_job_without_a_restart_policy_is_not_repeated_after_the_deadline() -> None:
+    world = on_node_a("service web mode=replicated-job restart=none")
+    world.handle(f"{DRAIN}\nrun\nat 300\nrun")
+    assert [it.status.state for it in world.tasks()] == [TaskState.SHUTDOWN]
+
+
+@pytest.mark.parametrize(("impaired", "expected"), [("b", "ab"), ("ab", "b")])
+def test_unhealthy_replacement_displaces_only_an_unhealthy_task(
+    impaired: str, expected: str
+) -> None:
+    world = on_node_a("service web update=order:start-first")
+    world.handle(f"{DRAIN}\ndecide")
+    status = TaskStatus(TaskState.RUNNING, world.now, UNHEALTHY, reason=Reason.UNHEALTHY)
+    tasks = (it for it in world.tasks() if str(it.node) in impaired)
+    world.apply([ReportStatus(it.id, it.node, status) for it in tasks])
+    world.run()
+    assert serving(world) == expected

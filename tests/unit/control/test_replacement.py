@@ -323,3 +323,29 @@ def test_replacement_keeps_the_old_spec_while_an_update_is_paused(options: str) 
     cluster.handle(f"service web image=bad {options}\ndecide\nreport web.1#2 rejected\ndecide")
     cluster.wait(40, dead="a")
     assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["v1", "v1"]
+
+
+def test_message_says_that_replacement_is_on_hold() -> None:
+    cluster = Cluster()
+    cluster.wait(2, dead="ab")
+    assert "on hold" in cluster.snapshot.nodes[NodeId("a")].message
+
+
+def test_planned_restart_of_another_node_puts_no_replacement_on_hold() -> None:
+    cluster = Cluster()
+    cluster.wait(1, restarting="b")
+    cluster.check_replaced_after(30, dead="ab")
+
+
+def test_node_that_has_sent_a_heartbeat_is_not_taken_to_be_booting() -> None:
+    cluster = Cluster()
+    cluster.elect(unseen="a")
+    cluster.wait(5)
+    cluster.check_replaced_after(30, dead="a")
+
+
+def test_node_goes_down_with_the_task_of_a_service_that_was_just_removed() -> None:
+    cluster = Cluster()
+    cluster.handle("delete service web")
+    cluster.wait(1, dead="a")
+    assert cluster.state("a") is NodeState.DOWN

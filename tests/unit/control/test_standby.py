@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from cluster.control.slots import is_live
 from cluster.model.task import TaskState, is_ended
+from cluster.state.changes import PutService
 from tests.unit.control.world import World
 
 ONE_NODE = "cluster\nnode a offers=gpu:g0,seat:2\nnetwork full subnet=10.9.0.0/30"
@@ -99,3 +103,64 @@ def test_at_most_one_standby_does_not_start_while_the_old_node_is_down() -> None
     world.handle(f"{service} constraints=node.id==b\ndecide\nreport s.1#2 ready\ndecide")
     assert "waiting for node a" in world.handle("node a state=down\nrun\nat 999\nrun\ntasks")
     assert states(world) == ["x RUNNING/SHUTDOWN", "x PENDING/RUNNING"]
+
+
+def test_standby_waits_for_its_predecessor_rather_than_for_an_earlier_task() -> None:
+    world = World()
+    world.handle(f"{ONE_NODE}\nservice s delay=0\nrun\nreport s.1#1 failed\nrun")
+    world.handle("service s image=v2\ndecide\nreport s.1#3 ready\ndecide")
+    assert states(world) == ["x RUNNING/SHUTDOWN", "v2 READY/READY"]
+
+
+def test_standby_does_not_start_with_a_spec_that_was_replaced_while_it_waited() -> None:
+    world = updating("volumes=data")
+    world.handle("report s.1#2 ready\ndecide\nservice s image=v3 volumes=data")
+    world.handle("report s.1#1 shutdown\ndecide")
+    assert states(world) == ["v2 READY/SHUTDOWN", "v3 ASSIGNED/RUNNING"]
+
+
+def test_rejected_standby_is_retried_only_after_a_delay() -> None:
+    world = updating("update=action:continue")
+    world.handle("report s.1#2 rejected\ndecide")
+    assert states(world) == ["v1 RUNNING/RUNNING"]
+
+
+def moving() -> World:
+    """Return a cluster in which a task on node a has a prepared standby on node b."""
+    world = World()
+    world.handle("cluster\nnode a\nservice s\nrun\nnode b\nnode a availability=drain\ndecide")
+    world.handle("node c\nreport s.1#2 ready")
+    return world
+
+
+@pytest.mark.parametrize("trouble", ["state=disconnected", "availability=drain"])
+def test_old_task_keeps_running_if_the_node_of_its_standby_becomes_unusable(trouble: str) -> None:
+    world = moving()
+    world.handle(f"node b {trouble}\ndecide")
+    assert states(world)[0] == "x RUNNING/RUNNING"
+
+
+@pytest.mark.parametrize("trouble", ["remove b", "node b availability=drain\ndecide\nat 999"])
+def test_standby_is_replaced_if_its_node_is_gone_once_the_old_task_has_stopped(
+    trouble: str,
+) -> None:
+    world = moving()
+    world.handle(f"decide\n{trouble}\nreport s.1#1 shutdown\ndecide")
+    assert [it.node for it in world.tasks() if is_live(it)] == ["c"]
+
+
+def test_old_task_stops_if_it_becomes_at_most_one_during_a_start_first_update() -> None:
+    options = "update=order:start-first"
+    world = updating(options)
+    assert states(world) == ["v1 RUNNING/RUNNING", "v2 ASSIGNED/RUNNING"]
+    world.handle(f"service s image=v2 {options} label.hivewire.at-most-one=true\ndecide")
+    assert states(world) == ["v1 RUNNING/SHUTDOWN", "v2 ASSIGNED/RUNNING"]
+
+
+def test_replica_that_is_added_during_a_paused_update_gets_the_new_spec() -> None:
+    world = updating("")
+    assert "PAUSED" in world.handle("report s.1#2 rejected\ndecide")
+    (service,) = world.snapshot.services.values()
+    world.apply([PutService(replace(service, spec=replace(service.spec, replicas=2)))])
+    world.run()
+    assert states(world) == ["v1 RUNNING/RUNNING", "v2 RUNNING/RUNNING"]

@@ -207,3 +207,11 @@ def test_restored_copy_is_bound_unless_a_replica_is_bound_to_it(
     world.apply([AdvanceMove(RESTORE.id, step) for step in STEPS])
     bound = {(it.service, it.node) for it in bindings_of(world.snapshot, "data")}
     assert bound == {("other", node), (RESTORED, "c")}
+
+
+def test_orphans_block_a_restore_only_while_their_own_node_is_down(world: World) -> None:
+    run(world, DB, f"{DB} replicas=0", "service web constraints=node.id==a")
+    world.handle("node a state=down\ndecide\nat 90000\ndecide\nnode a")
+    restore(world, "c", *STEPS)
+    world.handle("node c state=down\ndecide")
+    restore(world, "b", *STEPS)
