@@ -87,6 +87,12 @@ def test_volume_users_start_under_disk_pressure() -> None:
     assert nodes(world, "backup") == "a"
 
 
+def test_recreated_replicas_return_to_their_volumes_under_disk_pressure() -> None:
+    database = "service web volumes=data replicas=2"
+    world = world_after("node b", database, "run", "delete service web", "run", FULL, database)
+    assert nodes(world) == "ab"
+
+
 def test_only_the_users_of_a_copy_start_on_its_node_under_disk_pressure() -> None:
     database = "service web volumes=data replicas"
     world = world_after(f"{database}=1", "run", FULL, f"{database}=2")

@@ -58,8 +58,9 @@ def test_binding_is_not_rewritten_after_a_release_or_during_a_move(
     world: World, change: Change
 ) -> None:
     """The write could be committed after the move, and bind the replica to the source again."""
+    world.handle("node b")
     world.snapshot = replace(world.snapshot, level=PREVIOUS_LEVEL)
-    run(world, f"{DB} image={FIRST} restart=none", "report db.1#1 failed", "node b")
+    assert images(world, f"{DB} image={FIRST} restart=none", "report db.1#1 failed") == [""]
     world.apply([change])
     before = world.snapshot.volumes
     world.snapshot = replace(world.snapshot, level=LEVEL)

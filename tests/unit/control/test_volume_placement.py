@@ -43,15 +43,18 @@ PLACEMENTS = {
         [f"{DB} replicas=2 {ON_A}", f"{DB} replicas=0", f"{DB} replicas=2 {ALONE}"],
         {"db.1": "a", "db.2": "a"},
     ),
-    "new replica prefers a busy node to that of another replica": (
-        [
-            f"{DB} replicas=2",
-            f"{DB} replicas=0",
-            "node c",
-            f"service filler replicas=3 {ON_C}",
-            f"{DB} replicas=3",
-        ],
-        {"db.1": "a", "db.2": "b", "db.3": "c"},
+    "added volume joins the bound one": ([DB, LOAD_A, f"{DB},logs"], {"db.1": "a"}),
+    "replica that has moved while unbound is bound to its new node": (
+        [DB, f"{DB} {UNBOUND}", "node a availability=drain", "node a", DB, f"{DB} image=v2"],
+        {"db.1": "b"},
+    ),
+    "unbound replica restarts on its node": (
+        [f"{DB} {UNBOUND} delay=0", LOAD_A, "report db.1#1 failed"],
+        {"db.1": "a"},
+    ),
+    "removed writer on a lost node delays no new volume": (
+        [DB, "node a state=down", "delete service db", "service pg volumes=logs"],
+        {"pg.1": "b"},
     ),
     "all tasks of a job join the volume": (
         [DB, LOAD_A, f"{JOB} volumes=data:ro"],
@@ -126,10 +129,28 @@ def test_remaining_copy_is_joined_except_by_another_replica_of_its_service(
 
 @pytest.mark.parametrize("name", ["db", "pg"])
 def test_released_copies_neither_attract_nor_repel_a_replica(world: World, name: str) -> None:
-    run(world, f"{DB} replicas=2", "delete service db", LOAD_A)
+    run(world, f"{DB} replicas=2", f"{DB} replicas=0", LOAD_A)
     world.apply([ReleaseVolume("data", A), ReleaseVolume("data", B)])
+    run(world, "delete service db")
     nodes = run(world, f"service {name} volumes=data replicas=2 {ALONE}")
     assert nodes == {f"{name}.1": "b", f"{name}.2": "a"}
+
+
+@pytest.mark.parametrize(("label", "node"), [("", "a"), ("label.hivewire.at-most-one=false", "b")])
+def test_replica_prefers_a_busy_node_to_the_copy_of_another_unless_they_may_overlap(
+    world: World, label: str, node: str
+) -> None:
+    run(world, f"{DB} replicas=2", f"{DB} replicas=0", LOAD_A)
+    world.apply([ReleaseVolume("data", A)])
+    assert run(world, f"{DB} {label}") == {"db.1": node}
+
+
+def test_binding_holds_before_it_is_recorded(world: World) -> None:
+    run(world, DB, f"{PG} {UNBOUND} delay=0", LOAD_B)
+    assert world.handle(f"{PG} delay=0\norchestrate") == "nothing"
+    assert "assign pg.1#2 b" in world.handle(
+        "report pg.1#1 failed\norchestrate\nallocate\nschedule"
+    )
 
 
 def test_task_waits_if_its_volumes_are_on_different_nodes(world: World) -> None:

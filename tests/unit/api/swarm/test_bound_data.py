@@ -165,9 +165,9 @@ def test_spec_that_loses_a_bound_volume_is_rejected(case: str, meanwhile: str) -
         [volume("data", "/db/data")],
         [DATA, volume("inner", "/db/data")],
         [DATA, volume("", "/db/data")],
-        [DATA, volume("named.sock", "/db/data")],
         [DATA, Mount(MountKind.TMPFS, "/db/data")],
         [DATA, bind("/srv/empty", "/db/data/")],
+        [DATA, volume("named.sock", "/db/data")],
     ],
 )
 def test_files_of_a_bound_volume_stay_at_their_path(mounts: list[Mount]) -> None:
@@ -580,13 +580,14 @@ def test_previous_managers_accept_a_copy_if_a_stop_is_needless_or_impossible(
 def test_previous_managers_accept_no_successor_that_was_not_restored_on_the_node() -> None:
     worker = service(DATA, name="worker")
     world = running(service(DATA), worker, service(DATA, replicas=0))
+    world.handle("node b")
     world = with_previous_managers(world)
     assert "inner mount" in refusal(world, service(DATA, volume("new", "/db/inner")))
     world.apply([PutService(service(volume("empty"), name="worker"))])
-    world.handle("run\nnode b")
-    refusal(world, service(volume("empty")))
+    world.run()
+    assert "would not be mounted" in refusal(world, service(volume("empty")))
     restore(world, "new", NodeId("b"))
-    refusal(world, service(NEW))
+    assert "would not be mounted" in refusal(world, service(NEW))
 
 
 def test_previous_managers_reject_the_way_back_to_a_restored_original() -> None:

@@ -103,6 +103,10 @@ def test_volume_with_settings_can_be_mounted_with_or_without_them(
     assert verdict(spec(after), deployed(spec(before)), volume) == expected
 
 
+def test_options_that_a_volume_never_had_are_dropped_without_a_warning() -> None:
+    assert verdict(spec(PLAIN), deployed(spec(SIZED))) == "accepted"
+
+
 def test_anonymous_volume_is_not_compared() -> None:
     assert not volumes_to_compare(spec(structs.replace(SIZED, source="")), deployed())
 
