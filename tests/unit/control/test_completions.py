@@ -219,3 +219,11 @@ def test_exit_of_a_server_or_a_job_is_no_completed_replica(options: str) -> None
     (service,) = world.snapshot.services.values()
     assert not completed_replicas(world.snapshot, service)
     assert not has_completed(world.snapshot, service)
+
+
+@pytest.mark.parametrize("before", ["any", "none"])
+def test_running_task_is_replaced_for_a_new_restart_policy(before: str) -> None:
+    world = started(f"restart={before}")
+    tasks = live(world)
+    world.handle("service seed restart=on-failure\nrun")
+    assert live(world) not in (tasks, [])

@@ -349,3 +349,26 @@ def test_node_goes_down_with_the_task_of_a_service_that_was_just_removed() -> No
     cluster.handle("delete service web")
     cluster.wait(1, dead="a")
     assert cluster.state("a") is NodeState.DOWN
+
+
+def test_node_that_has_recovered_gets_the_full_delay_again() -> None:
+    cluster = Cluster()
+    cluster.wait(20, dead="a")
+    cluster.wait(20)
+    assert cluster.snapshot.nodes[NodeId("a")].absence is None
+    cluster.check_replaced_after(30, dead="a")
+
+
+def test_down_node_does_not_return_by_announcing_a_restart() -> None:
+    cluster = Cluster()
+    cluster.wait(2, dead="a")
+    cluster.wait(1, restarting="a")
+    assert cluster.state("a") is NodeState.DOWN
+
+
+def test_recorded_absence_does_not_shrink_once_the_tasks_are_replaced() -> None:
+    cluster = Cluster()
+    cluster.wait(40, dead="a")
+    absence = cluster.snapshot.nodes[NodeId("a")].absence
+    assert absence is not None
+    assert absence.elapsed_s == 30

@@ -164,3 +164,25 @@ def test_replica_that_is_added_during_a_paused_update_gets_the_new_spec() -> Non
     world.apply([PutService(replace(service, spec=replace(service.spec, replicas=2)))])
     world.run()
     assert states(world) == ["v1 RUNNING/RUNNING", "v2 RUNNING/RUNNING"]
+
+
+def test_start_first_does_not_overlap_with_a_task_that_does_not_serve_yet() -> None:
+    world, service = World(), "service s update=order:start-first"
+    world.handle(f"{ONE_NODE}\n{service}\ndecide\nreport s.1#1 starting")
+    world.handle(f"{service} image=v2\ndecide")
+    assert states(world) == ["x STARTING/RUNNING", "v2 ASSIGNED/READY"]
+
+
+def test_old_task_stays_if_the_update_is_reverted_just_as_the_new_one_serves() -> None:
+    options = "update=order:start-first"
+    world = updating(options)
+    world.handle(f"report s.1#2 running\nservice s image=v1 {options}\ndecide")
+    assert states(world) == ["v1 RUNNING/RUNNING", "v2 RUNNING/SHUTDOWN"]
+
+
+def test_new_host_port_replaces_the_task() -> None:
+    world = World()
+    world.handle(f"{ONE_NODE}\nservice s ports=80:80/tcp/host\nrun")
+    world.handle("service s ports=81:80/tcp/host\nrun")
+    (task,) = filter(is_live, world.tasks())
+    assert [it.published_port for it in task.host_ports or ()] == [81]
