@@ -7,6 +7,8 @@
     docker/.deleted/               removed volumes whose files are not yet deleted
     docker/.staging/MOVE/NAME      an incoming copy of `volume move` or `volume restore`
 
+If docker/volumes is on a disk of its own, it also holds the last two.
+
 Invariants:
 - A volume exists if its directory exists. The directory is created after the JSON entry, and moved
   away before the entry is removed, so a crash leaves either the whole volume or nothing.
@@ -408,7 +410,8 @@ class Catalog:
 
         They hold the files of removed volumes, or copies left over from volume moves between nodes.
         """
-        parents = filter(Path.exists, (self._deleted, self._staging))
+        usual = (self._deleted, self._staging)
+        parents = filter(Path.exists, (*usual, *(self.directory / it.name for it in usual)))
         return [
             path
             for parent in parents
@@ -425,7 +428,7 @@ class Catalog:
         self._load()
         self._check_known("")
         self.save()
-        check_space(self.docker_root, size_bytes)
+        check_space(self.directory, size_bytes)
         self._open_moves.add(move)
 
     def close_staging(self, move: str) -> None:
@@ -445,7 +448,7 @@ class Catalog:
         check_name(name)
         if move not in self._open_moves:
             raise NotFoundError(f"the move of volume {name} to this node was interrupted")
-        return self._staging / move / name / "_data"
+        return self._on_disk_of_volumes(self._staging) / move / name / "_data"
 
     def install(self, move: str, volume: Volume) -> None:
         """Turn the copy of a volume that was received from another node into a local volume.
@@ -551,10 +554,16 @@ class Catalog:
             self._volumes[name] = Volume(name, self._now(), labels, dict(requested.options))
         return self._volumes[name]
 
+    def _on_disk_of_volumes(self, directory: Path) -> Path:
+        """Return where the trash or the staging directory is. rename(2) cannot cross mounts."""
+        usual = mount_of(str(self.docker_root.resolve()), read_mounts()).point
+        return directory if self._view().mount_point == usual else self.directory / directory.name
+
     def _move_to_trash(self, names: Sequence[str]) -> None:
         for name in names:
-            self._deleted.mkdir(mode=0o700, exist_ok=True)
-            (self.directory / name).rename(self._deleted / secrets.token_hex(_NAME_BYTES))
+            trash = self._on_disk_of_volumes(self._deleted)
+            trash.mkdir(mode=0o700, exist_ok=True)
+            (self.directory / name).rename(trash / secrets.token_hex(_NAME_BYTES))
             self._forget_disk(name)
             del self._volumes[name]
             self._expected.discard(name)
@@ -673,7 +682,8 @@ class Catalog:
         self._record_own_disk(view)
         self._write(list(self._volumes.values()))
         self._is_damaged = False
-        self._deleted.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
+        for trash in (self._deleted, self._on_disk_of_volumes(self._deleted)):
+            trash.mkdir(mode=0o700, exist_ok=True)  # impossible later, on a full disk
         for name in self._volumes.keys() - self._expected:
             data = self.data(name)
             if not view.exists(name) and not view.impostor(name):
