@@ -10,10 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.errors import ConflictError, NotFoundError
+from cluster.linux.atomic_file import sync_directory
+from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.faults import Fault, FaultKind
+from cluster.model.label_names import STACK_LABEL
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes.catalog import ANONYMOUS, Catalog, Volume, VolumeRequest
+from cluster.volumes.disk_records import DiskRecord
 from cluster.volumes.plan import MountPoint
 from tests.support.state_files import DAMAGES, NOT_DIRECTORIES, fingerprint, put_back
 from tests.unit.power_loss import SyncedFiles
@@ -109,10 +112,13 @@ def test_installed_volume_survives_power_loss(
     synced, catalog = SyncedFiles(monkeypatch), open_catalog(tmp_path)
     catalog.open_staging("move", 0)
     catalog.staged("move", "db").mkdir(parents=True)
+    staged = catalog.staged("move", "db").parent
+    sync_directory(staged.parent)
 
     catalog.install("move", Volume("db", 1.0))
 
     assert synced.exists(catalog.data("db").parent)
+    assert not synced.exists(staged), "it would be deleted as a leftover"
 
 
 def test_install_never_replaces_a_volume(tmp_path: Path) -> None:
@@ -301,3 +307,192 @@ def test_slot_gets_its_outdated_copy_only_after_the_printed_command(tmp_path: Pa
     catalog.create("db", {}, {})
     catalog.attach("task", wanted)
     assert (catalog.data("db") / "rows").read_text() == "outdated"
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_anonymous_volume_outlives_its_task_only_if_kept(tmp_path: Path, is_kept: bool) -> None:
+    open_catalog(tmp_path).attach("task", [VolumeRequest("/data")])
+    for choice in (not is_kept, is_kept):
+        open_catalog(tmp_path).set_kept("task", is_kept=choice)
+    open_catalog(tmp_path).release("task")
+    assert len(open_catalog(tmp_path).volumes()) == is_kept
+
+
+def test_declaring_an_anonymous_volume_keeps_only_that_one(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    kept = catalog.attach("task", [VolumeRequest("/data"), VolumeRequest("/log")])["/data"]
+    catalog.create(kept.name, {}, {})
+    catalog.release("task")
+    assert catalog.volumes() == [kept]
+
+
+def test_exited_task_keeps_its_other_volumes_when_one_is_removed(tmp_path: Path) -> None:
+    open_catalog(tmp_path).attach("task", [VolumeRequest("/a", "db"), VolumeRequest("/b", "log")])
+    open_catalog(tmp_path).remove("db", ended=["task"])
+    assert open_catalog(tmp_path).used_by("task") == {"/b": "log"}
+
+
+def test_refused_removal_does_not_give_up_a_lost_volume(tmp_path: Path) -> None:
+    catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
+    catalog.attach("running", wanted)
+    catalog.data("db").rmdir()
+    with pytest.raises(ConflictError, match="in use"):
+        catalog.remove("db")
+    with pytest.raises(ConflictError, match="volume db is missing"):
+        catalog.attach("next", wanted)
+
+
+def test_task_gets_the_requested_volume_instead_of_one_that_it_held(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    gone = catalog.attach("task", [VolumeRequest("/a", "old"), VolumeRequest("/b")])["/b"]
+    shutil.rmtree(catalog.data(gone.name).parent)
+    found = open_catalog(tmp_path).attach("task", [VolumeRequest("/a", "new"), VolumeRequest("/b")])
+    assert found["/a"].name == "new"
+    assert catalog.data(found["/b"].name).is_dir()
+
+
+def test_external_volume_loses_only_the_label_of_its_own_stack(tmp_path: Path) -> None:
+    labels = {STACK_LABEL: "shop", "backup": "daily"}
+    open_catalog(tmp_path).create("db", labels, {})
+    for request in (
+        VolumeRequest("/data", "db"),
+        VolumeRequest("/data", "db", stack="other"),
+        VolumeRequest("/data", "db", labels, stack="shop"),
+    ):
+        assert open_catalog(tmp_path).attach("task", [request])["/data"].labels == labels
+    open_catalog(tmp_path).record_external([VolumeRequest("/data", "db", stack="shop")])
+    assert open_catalog(tmp_path).find("db").labels == {"backup": "daily"}
+    open_catalog(tmp_path).create("files", labels, {})
+    held = open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "files", stack="shop")])
+    assert held["/data"].labels == {"backup": "daily"}
+
+
+def test_copy_of_a_closed_move_is_not_installed(tmp_path: Path) -> None:
+    """Its deletion may have begun."""
+    catalog = open_catalog(tmp_path)
+    catalog.open_staging("move", 0)
+    catalog.staged("move", "db").mkdir(parents=True)
+    assert catalog.deleted() == []
+    catalog.close_staging("move")
+    assert len(catalog.deleted()) == 1
+    with pytest.raises(NotFoundError, match="was interrupted"):
+        catalog.install("move", Volume("db", 1.0))
+
+
+def test_install_leaves_a_directory_that_a_user_has_copied_in(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.open_staging("move", 0)
+    for directory in (catalog.staged("move", "db"), catalog.data("db")):
+        directory.mkdir(parents=True)
+    with pytest.raises(ConflictError, match="already exists"):
+        catalog.install("move", Volume("db", 1.0, {"from": "move"}))
+    assert open_catalog(tmp_path).find("db").labels == {}
+
+
+def test_task_is_released_while_the_catalog_and_the_directory_are_damaged(tmp_path: Path) -> None:
+    open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "db")])
+    (tmp_path / "tasks/task").mkdir(parents=True)
+    (tmp_path / "volumes.json").write_text("damaged")
+    (tmp_path / "docker/volumes").rename(tmp_path / "aside")
+    (tmp_path / "docker/volumes").touch()
+    open_catalog(tmp_path).release("task")
+    assert (tmp_path / "volumes.json").read_text() == "damaged"
+
+
+def test_bind_mount_is_not_taken_for_a_volume_when_the_uses_are_rebuilt(tmp_path: Path) -> None:
+    open_catalog(tmp_path).create("db", {}, {})
+    (tmp_path / "tasks/task").mkdir(parents=True)
+    save_mounts(tmp_path / "tasks/task", [MountPoint("/data", "/srv/db/_data", ())])
+    (tmp_path / "volumes.json").write_text("damaged")
+    assert open_catalog(tmp_path).users("db") == []
+
+
+def test_removal_forgets_only_the_disk_of_its_volume(tmp_path: Path) -> None:
+    catalog, record = open_catalog(tmp_path), DiskRecord("/srv", has_files=True)
+    catalog.create("db", {}, {"type": "none", "o": "bind", "device": "/srv/db/"})
+    open_catalog(tmp_path).record_disks({"/srv/db": record, "/srv/other": record})
+    open_catalog(tmp_path).remove("db")
+    catalog = open_catalog(tmp_path)
+    assert catalog.volumes() == []
+    assert catalog.disks == {"/srv/other": record}
+
+
+def test_only_the_lost_volume_whose_disk_is_accepted_starts_empty(tmp_path: Path) -> None:
+    catalog, names = open_catalog(tmp_path), ("accepted", "recorded", "lost-later")
+    catalog.attach("first", [VolumeRequest(f"/{name}", name) for name in names])
+    catalog.release("first")
+    accepted, recorded, lost_later = map(catalog.data, names)
+    accepted.rmdir()
+    recorded.rmdir()
+    given_up = dict.fromkeys((str(accepted), str(lost_later)), DiskRecord())
+    catalog.record_disks(given_up | {str(recorded): DiskRecord("/srv")})
+    lost_later.rmdir()
+    catalog.attach("second", [VolumeRequest("/data", "accepted")])
+    for name in names[1:]:
+        with pytest.raises(ConflictError, match=f"volume {name} is missing"):
+            catalog.attach("second", [VolumeRequest("/data", name)])
+
+
+def test_existing_volume_keeps_its_storage_whatever_a_task_requests(tmp_path: Path) -> None:
+    options = {"type": "none", "o": "bind", "device": "/srv/db"}
+    assert open_catalog(tmp_path).source_path("db", options) == "/srv/db"
+    open_catalog(tmp_path).create("db", {}, options)
+    assert open_catalog(tmp_path).source_path("db", {}) == "/srv/db"
+
+
+def test_slot_gets_its_volume_again_once_that_has_moved_back(tmp_path: Path) -> None:
+    wanted = [VolumeRequest("/data", "db", slot="db.1")]
+    other = open_catalog(tmp_path).create("other", {"a": "b"}, {})
+    open_catalog(tmp_path).set_departed("db", ["db.1"])
+    with pytest.raises(ConflictError, match="was moved to another node"):
+        open_catalog(tmp_path).attach("task", wanted)
+    catalog, moved = open_catalog(tmp_path), Volume("db", 5.0, {"c": "d"})
+    catalog.open_staging("move", 0)
+    catalog.staged("move", "db").mkdir(parents=True)
+    catalog.install("move", moved)
+    assert open_catalog(tmp_path).attach("task", wanted) == {"/data": moved}
+    assert open_catalog(tmp_path).find("other") == other
+
+
+def test_move_cannot_name_a_path(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.create("db", {}, {})
+    catalog.open_staging("move", 0)
+    for refused in (
+        lambda: catalog.open_staging("../volumes", 0),
+        lambda: catalog.staged("move", "../../volumes/db"),
+        lambda: catalog.set_aside("db", "../.deleted/db", ()),
+    ):
+        with pytest.raises(InvalidArgumentError, match="invalid characters"):
+            refused()
+
+
+def test_move_is_refused_without_space_for_it(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="no space left"):
+        open_catalog(tmp_path).open_staging("move", 2**62)
+
+
+def test_volume_is_set_aside_with_its_files_but_without_its_labels_and_disk(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.attach("task", [VolumeRequest("/data", "db", {STACK_LABEL: "shop"})])
+    (catalog.data("db") / "rows").write_text("rows")
+    catalog.record_disks({str(catalog.data("db")): DiskRecord("/srv")})
+    catalog.create("taken", {}, {})
+    assert not open_catalog(tmp_path).set_aside("absent", "old", ())
+    for new_name, ended in (("old", ()), ("taken", ("task",))):
+        with pytest.raises(ConflictError, match="is in use"):
+            open_catalog(tmp_path).set_aside("db", new_name, ended)
+    catalog = open_catalog(tmp_path)
+    assert catalog.set_aside("db", "old", ["task"])
+    assert (catalog.find("old").labels, catalog.disks) == ({}, {})
+    assert (catalog.data("old") / "rows").read_text() == "rows"
+
+
+def test_unchanged_volume_is_attached_without_writing_to_the_disk(tmp_path: Path) -> None:
+    """A container can then start again on a full disk."""
+    catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db", stack="shop")]
+    held = catalog.attach("task", wanted)
+    (tmp_path / "volumes.json.next").mkdir()  # makes each write fail
+    assert catalog.attach("task", wanted) == held
+    catalog.set_departed("db", [])
+    catalog.set_kept("task", is_kept=True)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,12 +12,13 @@ import pytest
 from cluster.model.container import Mount, MountKind
 from cluster.model.faults import FaultBoard
 from cluster.model.ids import ServiceId, TaskId
-from cluster.model.label_names import STACK_LABEL
+from cluster.model.label_names import JOB_OF_LABEL, STACK_LABEL
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task
 from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.plan import with_volumes_of
+from cluster.volumes.retention import volumes_to_retain
 from cluster.volumes.store import VolumeStore
 
 PARENT = Mount(MountKind.VOLUME, "/db/", "data", is_not_copied=True)
@@ -83,3 +86,46 @@ def test_retained_volume_outlives_its_task_and_is_reported(tmp_path: Path) -> No
     board.set("volumes", catalog.retained())
     assert f"s_db:{names['latest']}" in {it.subject for it in board.reportable(2)}
     assert not board.reportable(1)
+
+
+async def test_no_directory_is_created_in_a_read_only_volume(tmp_path: Path) -> None:
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as store:
+        mounts = TaskMounts(store, socket=tmp_path / "socket", private=())
+        parent = Mount(MountKind.VOLUME, "/db", "data", is_read_only=True)
+        await mounts.prepare("new", [parent], ImageFiles(volumes=("/db/a",)))
+        assert not list(store.mount_point(await store.find("data")).iterdir())
+
+
+REPLICA = Task(
+    TaskId("t"), ServiceId("s"), "s_db", TaskSpec("x"), service_labels={STACK_LABEL: "s"}
+)
+RANDOM_NAME = "0" * 64
+BY_NAME = Mount(MountKind.VOLUME, "/db", RANDOM_NAME)
+
+
+@pytest.mark.parametrize(
+    ("task", "volume"),
+    [
+        (replace(REPLICA, service=ServiceId("t")), RANDOM_NAME),
+        (replace(REPLICA, service_labels={STACK_LABEL: "s", JOB_OF_LABEL: "s_db"}), RANDOM_NAME),
+        (REPLICA, "named"),
+        (
+            replace(REPLICA, spec=TaskSpec("x", mounts=(BY_NAME,))),
+            RANDOM_NAME,
+        ),
+    ],
+    ids=["container", "job", "named", "mounted by name"],
+)
+def test_only_the_anonymous_volume_of_a_replica_is_retained(task: Task, volume: str) -> None:
+    assert volumes_to_retain([REPLICA], lambda _: {"/db": RANDOM_NAME})
+    assert not volumes_to_retain([task], lambda _: {"/db": volume})
+
+
+async def test_volume_that_a_user_has_deleted_does_not_prevent_retaining(tmp_path: Path) -> None:
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    volumes = catalog.attach(REPLICA.id, [VolumeRequest("/gone"), VolumeRequest("/db")])
+    shutil.rmtree(catalog.data(volumes["/gone"].name).parent)
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as store:
+        await store.retain([REPLICA])
+        await store.release(REPLICA.id)
+        assert [it.name for it in await store.volumes()] == [volumes["/db"].name]
