@@ -9,7 +9,11 @@ from pathlib import Path
 import pytest
 
 from cluster.linux import syscalls
-from cluster.volumes.catalog import Volume, VolumeRequest
+from cluster.model.errors import ConflictError
+from cluster.model.faults import Fault, FaultKind
+from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
+from cluster.volumes.directory_calls import read_contents
+from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
 from cluster.volumes.store import VolumeStore
 
 pytestmark = pytest.mark.usefixtures("canary")
@@ -62,3 +66,87 @@ async def test_volume_is_restored_to_the_disk_of_all_volumes(
     assert rows_on(disk) == [disk / "db/_data/rows"]
     with closing(VolumeStore(tmp_path, lambda: 1.0)) as restarted:
         assert await restarted.volumes() == [Volume("db", 1.0)]
+
+
+async def test_removal_spares_the_files_of_a_mount_in_the_volume(
+    store: VolumeStore, tmp_path: Path, canary: Path
+) -> None:
+    data, other = [store.mount_point(await store.create(it, {}, {})) for it in ("db", "other")]
+    (data / "host").mkdir()
+    syscalls.mount(str(canary.parent), str(data / "host"), "", syscalls.MS_BIND)
+    mount_disk(other)
+    await store.remove("db")
+    assert not list((tmp_path / "docker/.deleted").iterdir())
+    assert other.is_mount()
+
+
+async def test_disk_at_the_directory_of_a_volume_stays_mounted_without_tasks(
+    store: VolumeStore,
+) -> None:
+    data = mount_disk(store.mount_point(await store.create("db", {}, {})))
+    await store.attach("task", [VolumeRequest("/data", "db")])
+    await store.release("task")
+    assert data.is_mount()
+
+
+async def test_volume_on_an_empty_disk_is_refused_until_that_is_accepted(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    wanted = [VolumeRequest("/data", "db")]
+    data = (await store.attach("first", wanted))["/data"].path
+    mount_disk(data.parent)
+    with pytest.raises(ConflictError, match="volume db is missing"):
+        await store.attach("second", wanted)
+    assert not data.exists()
+    Catalog(tmp_path, lambda: 1.0).record_disks({str(data): DiskRecord()})
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as restarted:
+        await restarted.attach("second", wanted)
+    assert data.is_dir()
+
+
+@pytest.mark.parametrize("kind", [FaultKind.STORAGE_MISSING, FaultKind.STORAGE_EMPTY])
+def test_no_volume_is_used_until_the_loss_of_their_disk_is_accepted(
+    tmp_path: Path, kind: FaultKind
+) -> None:
+    disk, wanted = mount_disk(tmp_path / "docker/volumes"), [VolumeRequest("/data", "db")]
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    catalog.attach("first", wanted)
+    records = {f"{disk}/db/_data": DiskRecord(str(disk)), "/srv/db": DiskRecord("/srv")}
+    catalog.record_disks(records)
+    assert not Catalog(tmp_path, lambda: 1.0).accept_disk(str(disk)), "nothing is lost yet"
+    syscalls.unmount(str(disk), 0)
+    if kind is FaultKind.STORAGE_EMPTY:
+        mount_disk(disk)
+
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    assert catalog.faults() == [Fault(kind, str(disk))]
+    assert not catalog.accept_disk("/srv")
+    with pytest.raises(DiskUnavailableError):
+        catalog.attach("second", wanted)
+    assert Catalog(tmp_path, lambda: 1.0).accept_disk(str(disk))
+
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    catalog.attach("second", wanted)
+    assert catalog.disks[f"{disk}/db/_data"] == DiskRecord()
+    assert catalog.disks["/srv/db"] == DiskRecord("/srv")
+
+
+@pytest.mark.usefixtures("disk")
+def test_disk_without_volumes_is_not_reported_as_empty(tmp_path: Path) -> None:
+    Catalog(tmp_path, lambda: 1.0).save()
+    assert Catalog(tmp_path, lambda: 1.0).faults() == []
+
+
+def test_disk_of_all_volumes_is_remembered_if_it_goes_away_under_the_daemon(tmp_path: Path) -> None:
+    mount_disk(tmp_path / "docker")
+    disk, catalog = mount_disk(tmp_path / "docker/volumes"), Catalog(tmp_path, lambda: 1.0)
+    catalog.create("db", {}, {})
+    syscalls.unmount(str(disk), 0)
+    catalog.save()
+    assert Catalog(tmp_path, lambda: 1.0).faults() == [Fault(FaultKind.STORAGE_MISSING, str(disk))]
+
+
+def test_directory_with_a_mount_counts_as_data(tmp_path: Path) -> None:
+    disk = mount_disk(tmp_path / "data/disk")
+    assert not read_contents(str(disk)).has_files
+    assert read_contents(str(disk.parent)).has_files
