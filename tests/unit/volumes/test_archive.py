@@ -17,9 +17,10 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import remove_tree
-from cluster.volumes.record import Record
+from cluster.volumes.record import EXTENT_BYTES_MAX, Record
 from cluster.volumes.tar_format import encode_member
 from tests.support.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
 from tests.unit.volumes.archive_process import ROOTLESS, helper
@@ -297,3 +298,53 @@ def test_unpacker_has_a_seccomp_filter_and_only_file_capabilities(tmp_path: Path
         process.stdin.write(b" " * 2**20)  # more than a pipe holds, so the helper is reading
         status = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     assert {"CapPrm:\t000000008000001b", "Seccomp:\t2"} <= {*status}
+
+
+@pytest.mark.parametrize("verb", ["measure", "pack", "export"])
+def test_volume_with_a_mount_point_is_not_copied(source: Path, verb: str) -> None:
+    syscalls.mount("tmpfs", str(source / "directory"), "tmpfs", 0)
+    assert b"contains a mount point" in helper(verb, source, MANIFEST).stderr
+
+
+@requires(OTHER_USERS)
+@pytest.mark.parametrize("kind", [stat.S_IFBLK, stat.S_IFCHR], ids=["block", "character"])
+def test_volume_with_a_device_is_not_copied(source: Path, kind: int) -> None:
+    os.mknod(source / "device", kind, os.makedev(1, 3) if kind == stat.S_IFCHR else 0)
+    assert b"contains a device file" in helper("measure", source).stderr
+
+
+def test_whiteout_is_copied(source: Path, tmp_path: Path) -> None:
+    os.mknod(source / "whiteout", stat.S_IFCHR)
+    assert helper("unpack", tmp_path / "new", helper("pack", source).stdout).stderr == b""
+    assert (tmp_path / "new/whiteout").is_char_device()
+
+
+@requires(USER_NAMESPACES, OTHER_USERS)
+def test_copy_fails_rather_than_omit_an_unreadable_directory(tmp_path: Path) -> None:
+    (tmp_path / "source/private").mkdir(0o700, parents=True)
+    os.chown(tmp_path / "source/private", 70, 70)
+    assert b"Permission denied" in helper("pack", tmp_path / "source", b"", ROOTLESS).stderr
+
+
+def test_copy_inherits_no_acl_from_the_target(source: Path, tmp_path: Path) -> None:
+    (target := tmp_path / "target").mkdir()
+    os.setxattr(target, "system.posix_acl_default", ACL)
+    helper("unpack", target, helper("pack", source).stdout)
+    assert describe(target) == describe(source)
+
+
+@requires(OTHER_USERS)
+def test_attributes_of_the_host_are_left_behind(source: Path, tmp_path: Path) -> None:
+    expected = describe(source)
+    os.setxattr(source / "directory", "trusted.SGI_ACL_FILE", b"copy")
+    helper("unpack", tmp_path / "new", helper("pack", source).stdout)
+    assert describe(tmp_path / "new") == expected
+
+
+@pytest.mark.parametrize("length", [EXTENT_BYTES_MAX, EXTENT_BYTES_MAX + 1])
+def test_oversized_extent_is_rejected(tmp_path: Path, length: int) -> None:
+    file = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, length).encode()
+    file += struct.pack(">QI", 0, length) + bytes(EXTENT_BYTES_MAX + 12)
+    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
+    done = helper("unpack", tmp_path / "new", record(".", stat.S_IFDIR) + file + end)
+    assert (b"too large" in done.stderr) == (length > EXTENT_BYTES_MAX)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import json
 import stat
@@ -133,3 +134,37 @@ def test_manifest_gives_only_default_hostnames(hostnames: object) -> None:
     with suppress(ValueError):
         found = ArchiveReader(io.BytesIO(archive_of(manifest=manifest))).hostnames
         assert all(len(it) == 12 and set(it) <= set(string.hexdigits) for it in found.values())
+
+
+@pytest.mark.parametrize(
+    "hostnames",
+    [
+        {"db 1\n": "0123456789ab"},
+        {f"db.{slot}": "0123456789ab" for slot in range(tar_format.HOSTNAMES_MAX + 1)},
+    ],
+    ids=["owner", "count"],
+)
+def test_forged_hostnames_are_rejected(hostnames: dict[str, str]) -> None:
+    with pytest.raises(ValueError, match="hostnames"):
+        tar_format.read_hostnames_untrusted(hostnames)
+
+
+def test_archive_without_a_top_directory_is_rejected() -> None:
+    with pytest.raises(ValueError, match="unexpected path 'sha256'"):
+        decode(b"".join(tar_format.encode_archive(MANIFEST, [])))
+
+
+def test_directory_is_left_before_its_sibling() -> None:
+    archive = archive_of(member("data/a", tarfile.DIRTYPE), member("data/b"))
+    assert [record.name for record, _ in decode(archive)] == ["data", "a", "a", "b", "data"]
+
+
+def test_read_error_is_not_blamed_on_the_archive() -> None:
+    class FailingDisk(io.BytesIO):
+        def read(self, size: int | None = -1, /) -> bytes:
+            if self.tell() >= 1024:  # after the manifest
+                raise OSError(errno.EIO, "Input/output error")
+            return super().read(size)
+
+    with pytest.raises(OSError, match="Input/output error"):
+        list(ArchiveReader(FailingDisk(SMALL)).members_untrusted())
