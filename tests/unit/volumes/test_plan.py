@@ -34,6 +34,7 @@ def show(points: tuple[MountPoint, ...]) -> list[str]:
             [bind("/", "/rootfs", propagation="rslave")],
             ["/rootfs <- / rbind,rslave -/run/hivewire -/run/hw.sock -/var/lib/hivewire"],
         ),
+        ([Mount(MountKind.BIND, "/data", "/srv", is_recursive=False)], ["/data <- /srv bind"]),
         ([bind("/run", "/var/run")], ["/var/run <- /run rbind -/hivewire -/hw.sock"]),
         ([bind("/var/lib/hivewire2", "/x")], ["/x <- /var/lib/hivewire2 rbind"]),
         (

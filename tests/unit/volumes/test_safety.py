@@ -15,6 +15,7 @@ from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, Moun
 from cluster.model.errors import FailedPreconditionError
 from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.plan import MountPoint
 from cluster.volumes.store import VolumeStore
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 
@@ -125,3 +126,18 @@ async def test_small_tmpfs_volume_is_filled(store: VolumeStore, layer: Path) -> 
     volume = (await store.attach("task", [VolumeRequest("/data", "db", options=options)]))["/data"]
     await store.fill(volume, "/data", [str(layer)], (0, 0))
     assert (volume.path / "file").read_text() == "image"
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_read_only", "expected"),
+    [("rbind", False, ()), ("bind,ro", False, ("ro",)), ("bind", True, ("ro",))],
+)
+async def test_bound_directory_is_mounted_like_a_bind_mount(
+    tmp_path: Path, store: VolumeStore, flags: str, is_read_only: bool, expected: tuple[str, ...]
+) -> None:
+    (directory := tmp_path / "srv").mkdir()
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[directory / "keys"])
+    options = (("type", "none"), ("o", flags), ("device", str(directory)))
+    mount = Mount(MountKind.VOLUME, "/v", "db", is_read_only=is_read_only, driver_options=options)
+    (point,) = await mounts.prepare("task", [mount], ImageFiles())
+    assert point == MountPoint("/v", str(directory), ("rbind", *expected), hidden=("/keys",))

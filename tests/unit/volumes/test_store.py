@@ -10,10 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from cluster.aio.task_group import TaskGroup
+from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.faults import FaultBoard
 from cluster.volumes.catalog import VolumeRequest
-from cluster.volumes.store import AttachedVolume, VolumeStore
+from cluster.volumes.store import AttachedVolume, VolumeStore, run
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, requires
 from tests.unit.polling import wait_until
 from tests.unit.trees import nest
@@ -159,3 +162,77 @@ def test_copy_cannot_follow_link_out_of_volume(tmp_path: Path, canary: Path, lin
     command = helper_command("cluster.volumes.copier", "files", "/data", str(volume), str(layer))
     assert b"swapped/file" in subprocess.run(command, capture_output=True, check=False).stderr
     assert not list((layer / "canary").iterdir())
+
+
+async def test_bound_directory_must_exist_and_keeps_its_owner(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    options = {"type": "none", "o": "bind", "device": str(tmp_path / "srv")}
+    with pytest.raises(FailedPreconditionError, match="srv is not a directory"):
+        await attach(store, "task", "db", **options)
+    (tmp_path / "srv").mkdir()
+    volume = await attach(store, "task", "db", **options)
+    await store.fill(volume, "/v", (), (70, 70))
+    assert volume.path == tmp_path / "srv"
+    assert volume.path.stat().st_uid == os.geteuid()
+
+
+@pytest.mark.usefixtures("canary")
+async def test_copy_that_failed_halfway_is_repeated(store: VolumeStore, layers: list[str]) -> None:
+    volume = await attach(store, "task", "db", type="tmpfs", device="tmpfs", o="size=1m")
+    large = Path(layers[1]) / "var/lib/db/large"
+    large.write_bytes(bytes(2_000_000))
+    with pytest.raises(FailedPreconditionError, match="No space left"):
+        await store.fill(volume, "/var/lib/db", layers[1:], ROOT)
+    large.write_text("small")
+    await store.fill(volume, "/var/lib/db", layers[1:], ROOT)
+    assert (volume.path / "large").read_text() == "small"
+
+
+@pytest.mark.usefixtures("canary")
+async def test_copy_keeps_only_the_attributes_that_an_image_may_set(
+    store: VolumeStore, layers: list[str]
+) -> None:
+    for name in ("user.note", "user.overlay.origin"):
+        os.setxattr(f"{layers[0]}/var/lib/db/kept", name, b"value")
+    volume = await attach(store, "task", "db")
+    await store.fill(volume, "/var/lib/db", layers[:1], ROOT)
+    assert os.listxattr(volume.path / "kept") == ["user.note"]
+
+
+@pytest.mark.usefixtures("canary")
+async def test_volume_without_support_for_attributes_is_filled(
+    store: VolumeStore, layers: list[str]
+) -> None:
+    os.setxattr(f"{layers[0]}/var/lib/db/kept", "user.note", b"value")
+    volume = await attach(store, "task", "db")
+    syscalls.mount("ramfs", str(volume.path), "ramfs", 0)
+    await store.fill(volume, "/var/lib/db", layers[:1], ROOT)
+    assert (volume.path / "kept").read_text() == "new"
+
+
+async def test_damage_is_reported_until_it_is_repaired(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.volumes.store.RECHECK_S", 0.001)
+    data, board = (await attach(store, "task", "db")).path, FaultBoard()
+    data.rmdir()
+    data.touch()
+    async with TaskGroup() as group:
+        group.create_task(store.report_damage(board))
+        await wait_until(board.current)
+        data.unlink()
+        data.mkdir()
+    assert not board.current()
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("echo warning >&2", ""),
+        ("echo cause >&2; echo hint >&2; exit 1", "cause"),
+        ("exit 3", "sh failed with exit code 3"),
+    ],
+)
+async def test_command_fails_by_its_exit_status(script: str, expected: str) -> None:
+    assert await run("sh", "-c", script, timeout_s=60) == expected
