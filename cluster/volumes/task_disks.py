@@ -176,9 +176,12 @@ class TaskDisks:
         """
         if not (source.is_bound and source.is_written) or source.path == "/":
             return []
+        path = source.path
+        with suppress(OSError):  # the check of the directory itself reports it
+            path = (await self._storage.locate(path)).path
         disks = {it.point for it in read_mounts() if _may_hold_data(it)}
         disks |= {it.mount_point for it in (await self._load()).values()}
-        below = (it for it in disks if it != source.path and is_in(it, source.path))
+        below = (it for it in disks if it != path and is_in(it, path))
         lasting = (it for it in below if not PurePosixPath(it).match(_VOLUME_MOUNT_POINT))
         return [Source(it, is_bound=True) for it in sorted(lasting)]
 

@@ -308,6 +308,16 @@ def test_disk_below_a_bound_directory_is_needed_too(daemon: Daemon, is_declared:
         daemon.start(mount)
 
 
+def test_disk_below_a_linked_directory_is_needed_too(daemon: Daemon) -> None:
+    directory, mount = daemon.lay_out("symlink")
+    with second_disk(directory / "pg/wal") as disk:
+        (daemon.start(mount) / "wal/rows").write_text("rows")
+        with disk.missing():
+            daemon.restart()
+            assert daemon.refusal(mount) == (FaultKind.STORAGE_MISSING, str(disk.mount_point))
+        assert (daemon.start(mount) / "wal/rows").read_text() == "rows"
+
+
 def test_temporary_mount_below_a_bound_directory_may_disappear(daemon: Daemon) -> None:
     directory, mount = daemon.lay_out("bind")
     (scratch := directory / "scratch").mkdir(parents=True)
