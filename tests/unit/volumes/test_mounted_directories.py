@@ -16,7 +16,11 @@ from cluster.volumes.directory_calls import read_contents
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
 from cluster.volumes.store import VolumeStore
 
-pytestmark = pytest.mark.usefixtures("canary")
+
+@pytest.fixture(autouse=True)
+def _throwaway_root(canary: Path) -> Path:
+    """Enter it before any other fixture mounts a disk."""
+    return canary
 
 
 @pytest.fixture
