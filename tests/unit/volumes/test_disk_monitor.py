@@ -1,0 +1,216 @@
+"""Which disks the node records and monitors for its tasks. A tmpfs stands for a lasting disk."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from cluster.aio.storage import StorageGuard
+from cluster.aio.task_group import TaskGroup
+from cluster.linux import syscalls
+from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
+from cluster.volumes import task_disks
+from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
+from cluster.volumes.task_disks import Records, Source, TaskDisks
+from tests.unit.polling import wait_until
+
+pytestmark = pytest.mark.usefixtures("canary")
+
+
+class Node:
+    """The disks of a node whose records are in memory."""
+
+    def __init__(self) -> None:
+        self.records: dict[str, DiskRecord] = {}
+        self.disks = TaskDisks(StorageGuard(Path("/node")), self._load, self._save)
+
+    async def _load(self) -> Records:
+        return dict(self.records)
+
+    async def _save(self, changes: Mapping[str, DiskRecord]) -> None:
+        self.records |= changes
+
+    async def start(self, *sources: Source) -> None:
+        await self.disks.begin("task", "db", sources)
+
+    async def refusal(self, *sources: Source) -> tuple[FaultKind, str]:
+        with pytest.raises(DiskUnavailableError) as raised:
+            await self.start(*sources)
+        return raised.value.kind, raised.value.disk
+
+    async def monitor(self) -> set[Fault]:
+        """Return the faults that one round of the monitor reports."""
+        board, unchecked = FaultBoard(), Fault(FaultKind.HOST_CHANGED)
+        board.set("disks of tasks", [unchecked])
+        async with TaskGroup() as group:
+            running = group.create_task(self.disks.monitor(board))
+            await wait_until(lambda: unchecked not in board.current())
+            running.cancel()
+        return set(board.current())
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Node:
+    monkeypatch.setattr(task_disks, "_VOLATILE", {"ramfs"})
+    monkeypatch.setattr(task_disks, "_WITHOUT_DATA", {"ramfs", "proc"})
+    return Node()
+
+
+@pytest.fixture(params=[True, False], ids=["birth times", "no birth times"])
+def _birth_times(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not request.param:
+
+        def none(_path: str) -> int:
+            return 0
+
+        monkeypatch.setattr(syscalls, "birth_time_ns", none)
+
+
+def mount(path: str, *files: str, kind: str = "tmpfs", flags: int = 0) -> None:
+    Path(path).mkdir(parents=True, exist_ok=True)
+    syscalls.mount(kind, path, kind, flags, "size=1m" if kind == "tmpfs" else "")
+    write(*files)
+
+
+def write(*files: str) -> None:
+    for file in map(Path, files):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text("rows")
+
+
+def bound(path: str) -> Source:
+    return Source(path, is_written=True, is_bound=True)
+
+
+def faults_of(kind: FaultKind, disk: str) -> set[Fault]:
+    return {storage_fault(kind, disk, service) for service in ("", "db")}
+
+
+async def test_only_writable_lasting_disks_inside_bound_data_are_a_part_of_it(node: Node) -> None:
+    for path in ("/srv", "/srv/wal", "/srv/docker/volumes/nfs/_data", "/elsewhere"):
+        mount(path)
+    mount("/srv/snapshot", flags=syscalls.MS_RDONLY)
+    mount("/srv/scratch", kind="ramfs")
+    assert await node.disks.disks_below(bound("/srv")) == [Source("/srv/wal", is_bound=True)]
+    for other in (bound("/"), Source("/srv", is_bound=True), Source("/srv", is_written=True)):
+        assert await node.disks.disks_below(other) == []
+
+
+async def test_one_command_gives_up_all_directories_of_a_replaced_disk(node: Node) -> None:
+    sources = (bound("/srv/data"), bound("/srv/wal"))
+    mount("/srv", "/srv/data/rows", "/srv/wal/rows")
+    await node.start(*sources)
+    mount("/srv")
+    assert await node.refusal(*sources) == (FaultKind.STORAGE_EMPTY, "/srv")
+    assert await node.monitor() == faults_of(FaultKind.STORAGE_EMPTY, "/srv")
+    assert not await node.disks.accept("/other")
+    assert await node.disks.accept("/srv")
+    assert await node.monitor() == set()
+    await node.start(*sources)
+
+
+async def test_giving_up_a_missing_disk_keeps_the_others_needed(node: Node) -> None:
+    for disk in ("/first", "/second"):
+        mount(disk, f"{disk}/data/rows")
+        await node.start(bound(f"{disk}/data"))
+        syscalls.unmount(disk, 0)
+    assert await node.disks.accept("/first")
+    await node.start(bound("/first/data"))
+    assert await node.refusal(Source("/second/other")) == (FaultKind.STORAGE_MISSING, "/second")
+
+
+async def test_giving_up_a_directory_keeps_the_rest_of_its_disk_needed(node: Node) -> None:
+    mount("/srv", "/srv/cache/rows", "/srv/data/rows")
+    await node.start(bound("/srv/cache"), bound("/srv/data"))
+    shutil.rmtree("/srv/cache")
+    assert await node.disks.accept("/srv/cache")
+    await node.start(bound("/srv/cache"))
+    syscalls.unmount("/srv", 0)
+    assert await node.refusal(bound("/srv/data")) == (FaultKind.STORAGE_MISSING, "/srv")
+
+
+async def test_file_system_in_memory_may_be_empty_but_not_missing(node: Node) -> None:
+    mount("/srv", "/srv/rows", kind="ramfs")
+    await node.start(bound("/srv"))
+    await node.monitor()
+    syscalls.unmount("/srv", 0)
+    assert await node.refusal(bound("/srv")) == (FaultKind.STORAGE_MISSING, "/srv")
+    mount("/srv", kind="ramfs")
+    await node.start(bound("/srv"))
+
+
+async def test_directory_of_an_unbound_task_is_not_protected(node: Node) -> None:
+    mount("/srv", "/srv/rows")
+    await node.start(Source("/srv", is_written=True))
+    await node.monitor()
+    syscalls.unmount("/srv", 0)
+    await node.start(Source("/srv", is_written=True))
+
+
+@pytest.mark.usefixtures("_birth_times")
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_files_that_a_replica_has_written_are_needed(node: Node, has_ended: bool) -> None:
+    mount("/srv")
+    await node.start(bound("/srv"))
+    await node.monitor()
+    write("/srv/rows")
+    if has_ended:
+        node.disks.end("task")
+    await node.monitor()
+    mount("/srv")
+    await node.monitor()
+    assert await node.refusal(bound("/srv")) == (FaultKind.STORAGE_EMPTY, "/srv")
+
+
+@pytest.mark.usefixtures("_birth_times")
+async def test_replica_may_delete_its_own_files(node: Node) -> None:
+    mount("/srv", "/srv/data/queue/job")
+    await node.start(bound("/srv/data"))
+    shutil.rmtree("/srv/data/queue")
+    await node.monitor()
+    await node.start(bound("/srv/data"))
+
+
+@pytest.mark.usefixtures("_birth_times")
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_monitor_does_not_forget_the_files_of_a_deleted_directory(
+    node: Node, has_ended: bool
+) -> None:
+    mount("/srv", "/srv/data/rows", "/srv/other")
+    await node.start(bound("/srv/data"))
+    shutil.rmtree("/srv/data")
+    if has_ended:
+        node.disks.end("task")
+        (Path("/srv") / "data").mkdir()
+    await node.monitor()
+    assert await node.refusal(bound("/srv/data")) == (FaultKind.STORAGE_EMPTY, "/srv/data")
+
+
+async def test_disk_is_monitored_until_some_time_after_its_task_has_ended(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_disks, "LINGER_S", 0.0)
+    mount("/srv", flags=syscalls.MS_RDONLY)
+    mount("/read", flags=syscalls.MS_RDONLY)
+    mount("/scratch", kind="ramfs")
+    await node.start(bound("/srv"), *map(Source, ("/read", "/scratch", "/node", "/proc")))
+    assert await node.monitor() == faults_of(FaultKind.STORAGE_READ_ONLY, "/srv")
+    assert node.disks.usage.keys() == {"/srv", "/read"}
+    assert not await node.disks.has_hung_data("task")
+    node.disks.end("task")
+    assert await node.monitor() == set()
+    assert not node.disks.usage
+
+
+async def test_failed_mount_is_a_fault_until_it_succeeds_or_expires(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for mount_point in ("/down", "/recovered"):
+        node.disks.report_server_down(mount_point, "db")
+    node.disks.clear_server_down("/recovered")
+    monkeypatch.setattr(task_disks, "SERVER_DOWN_S", 0.0)
+    node.disks.report_server_down("/expired", "db")
+    assert await node.monitor() == faults_of(FaultKind.STORAGE_HUNG, "/down")
