@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.linux import mount_table
 from cluster.linux.atomic_file import sync_directory
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.faults import Fault, FaultKind
@@ -119,6 +121,16 @@ def test_installed_volume_survives_power_loss(
 
     assert synced.exists(catalog.data("db").parent)
     assert not synced.exists(staged), "it would be deleted as a leftover"
+
+
+def test_install_never_replaces_a_volume_whose_directory_is_missing(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.open_staging("move", 0)
+    catalog.staged("move", "db").mkdir(parents=True)
+    catalog.create("db", {}, {})
+    shutil.rmtree(catalog.data("db").parent)
+    with pytest.raises(ConflictError, match="already exists"):
+        catalog.install("move", Volume("db", 2.0))
 
 
 def test_install_never_replaces_a_volume(tmp_path: Path) -> None:
@@ -496,3 +508,100 @@ def test_unchanged_volume_is_attached_without_writing_to_the_disk(tmp_path: Path
     assert catalog.attach("task", wanted) == held
     catalog.set_departed("db", [])
     catalog.set_kept("task", is_kept=True)
+
+
+def test_copy_from_an_image_is_known_to_be_unfinished_after_a_restart(tmp_path: Path) -> None:
+    open_catalog(tmp_path).create("db", {}, {})
+    open_catalog(tmp_path).set_being_filled("db", is_being_filled=True)
+    assert open_catalog(tmp_path).find("db").is_being_filled
+
+
+def test_first_call_after_a_restart_sees_the_saved_catalog(tmp_path: Path) -> None:
+    held = open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "db", {"a": "b"})])
+    open_catalog(tmp_path).retain([])
+    assert open_catalog(tmp_path).users("db") == ["task"]
+    assert open_catalog(tmp_path).find("db") == held["/data"]
+    shutil.rmtree(open_catalog(tmp_path).data("db").parent)
+    open_catalog(tmp_path).remove("db", ended=["task"])
+
+
+def test_removed_volume_is_created_again_for_the_next_task(tmp_path: Path) -> None:
+    catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
+    catalog.attach("first", wanted)
+    catalog.remove("db", ended=["first"])
+    catalog.attach("second", wanted)
+    assert catalog.data("db").is_dir()
+
+
+def test_empty_mount_point_of_a_file_system_is_not_lost_data(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    wanted = [VolumeRequest("/data", "db", options={"type": "tmpfs", "device": "tmpfs"})]
+    catalog.attach("first", wanted)
+    catalog.data("db").rmdir()
+    catalog.attach("second", wanted)
+    assert catalog.data("db").is_dir()
+
+
+def test_volume_that_a_user_has_copied_in_can_be_removed_at_once(tmp_path: Path) -> None:
+    open_catalog(tmp_path).data("db").mkdir(parents=True)
+    assert open_catalog(tmp_path).unknown() == []
+    open_catalog(tmp_path).remove("db")
+    assert open_catalog(tmp_path).volumes() == []
+
+
+def test_catalog_is_read_without_the_trash_directory(tmp_path: Path) -> None:
+    made = open_catalog(tmp_path).create("db", {"a": "b"}, {})
+    (tmp_path / "docker/.deleted").rmdir()
+    assert open_catalog(tmp_path).find("db") == made
+
+
+def test_volume_name_cannot_be_a_path(tmp_path: Path) -> None:
+    with pytest.raises(InvalidArgumentError, match="invalid characters"):
+        open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "../../raft")])
+
+
+def test_new_volume_is_readable_by_any_user_of_its_task(tmp_path: Path) -> None:
+    catalog, umask = open_catalog(tmp_path), os.umask(0o077)
+    try:
+        catalog.create("db", {}, {})
+    finally:
+        os.umask(umask)
+    assert catalog.data("db").stat().st_mode & 0o777 == 0o755
+
+
+def test_latest_damaged_file_is_kept_through_later_writes(tmp_path: Path) -> None:
+    open_catalog(tmp_path).create("db", {}, {})
+    (tmp_path / "volumes.json.damaged").mkdir()
+    (tmp_path / "volumes.json").write_text("damaged")
+    catalog = open_catalog(tmp_path)
+    with pytest.raises(ConflictError, match="failed to use volume db: "):
+        catalog.find("db")
+    for name in ("db", "other"):
+        catalog.create(name, {}, {})
+    assert (tmp_path / "volumes.json.damaged").read_text() == "damaged"
+
+
+def test_volume_with_unknown_options_blocks_no_other_after_a_declaration(tmp_path: Path) -> None:
+    for name in ("declared", "unknown"):
+        open_catalog(tmp_path).create(name, {}, {})
+    (tmp_path / "volumes.json").write_text("damaged")
+    catalog = open_catalog(tmp_path)
+    catalog.create("declared", {}, {})
+    catalog.remove("declared")
+    catalog.create("new", {}, {})
+    assert catalog.unknown() == ["unknown"]
+
+
+@pytest.mark.parametrize("state", ["new", "intact", "emptied"])
+def test_fstab_protects_a_catalog_that_has_not_recorded_its_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    catalog = open_catalog(tmp_path)
+    if state != "new":
+        catalog.create("db", {}, {})
+    if state == "emptied":
+        shutil.rmtree(catalog.data("db").parent)
+    monkeypatch.setattr(mount_table, "FSTAB", tmp_path / "fstab")
+    mount_table.FSTAB.write_text(f"LABEL=data {catalog.directory} ext4 nofail 0 2\n")
+    missing = [Fault(FaultKind.STORAGE_MISSING, str(catalog.directory))]
+    assert open_catalog(tmp_path).faults() == (missing if state == "emptied" else [])

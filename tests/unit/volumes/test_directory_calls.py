@@ -6,6 +6,7 @@ import os
 import stat
 from pathlib import Path
 
+import psutil
 import pytest
 
 from cluster.volumes.directory_calls import (
@@ -37,15 +38,23 @@ def test_directory_has_data_unless_it_looks_like_a_new_disk(
     assert read_contents(str(tmp_path)).has_files == has_files
 
 
+def test_link_counts_as_data(tmp_path: Path) -> None:
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/link").symlink_to("../empty")
+    assert read_contents(str(tmp_path / "data")).has_files
+
+
 @requires(OTHER_USERS)
 def test_new_directory_gets_the_owner_of_its_unchanged_parent(tmp_path: Path) -> None:
     (tmp_path / "old").mkdir(0o700)
     os.chown(tmp_path / "old", 70, 71)
-    umask = os.umask(0o077)
+    umask, descriptors = os.umask(0o077), psutil.Process().num_fds()
     try:
         make_directories(str(tmp_path), ["old", "new"])
     finally:
         os.umask(umask)
+    assert psutil.Process().num_fds() <= descriptors
     found = [(tmp_path / name).stat() for name in ("old", "old/new")]
     assert [(it.st_uid, it.st_gid) for it in found] == [(70, 71), (70, 71)]
     assert [stat.S_IMODE(it.st_mode) for it in found] == [0o700, 0o755]

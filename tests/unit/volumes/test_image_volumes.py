@@ -14,6 +14,7 @@ from cluster.model.faults import FaultBoard
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.label_names import JOB_OF_LABEL, STACK_LABEL
 from cluster.model.service import TaskSpec
+from cluster.model.stack.image_volumes import SERVICE_LABEL
 from cluster.model.task import Task
 from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
@@ -86,6 +87,9 @@ def test_retained_volume_outlives_its_task_and_is_reported(tmp_path: Path) -> No
     board.set("volumes", catalog.retained())
     assert f"s_db:{names['latest']}" in {it.subject for it in board.reportable(2)}
     assert not board.reportable(1)
+    catalog.create("", {}, {})
+    catalog.create("named", {SERVICE_LABEL: "s_db"}, {})
+    assert len(catalog.retained()) == 2
 
 
 async def test_no_directory_is_created_in_a_read_only_volume(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
@@ -127,6 +128,8 @@ def test_no_volume_is_used_until_the_loss_of_their_disk_is_accepted(
     assert not catalog.accept_disk("/srv")
     with pytest.raises(DiskUnavailableError):
         catalog.attach("second", wanted)
+    catalog.release("first")
+    assert not list(disk.iterdir())
     assert Catalog(tmp_path, lambda: 1.0).accept_disk(str(disk))
 
     catalog = Catalog(tmp_path, lambda: 1.0)
@@ -154,3 +157,42 @@ def test_directory_with_a_mount_counts_as_data(tmp_path: Path) -> None:
     disk = mount_disk(tmp_path / "data/disk")
     assert not read_contents(str(disk)).has_files
     assert read_contents(str(disk.parent)).has_files
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_catalog_does_not_look_into_the_disk_of_one_volume(tmp_path: Path, is_linked: bool) -> None:
+    """It may hang. Here, it lacks the directory, which the store finds out."""
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    held = catalog.attach("first", [VolumeRequest("/data", "db")])
+    directory = catalog.data("db").parent
+    if is_linked:
+        shutil.rmtree(directory)
+        directory.symlink_to(mount_disk(tmp_path / "srv") / "db")
+    else:
+        mount_disk(directory)
+    assert Catalog(tmp_path, lambda: 1.0).attach("second", [VolumeRequest("/data", "db")]) == held
+
+
+async def test_volume_is_created_on_the_disk_at_its_directory(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    disk = mount_disk(tmp_path / "docker/volumes/db")
+    await store.create("db", {}, {})
+    assert (disk / "_data").is_dir()
+
+
+async def test_files_stay_while_a_mount_in_the_volume_cannot_be_detached(
+    store: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_arguments: str, **_options: object) -> str:
+        return "umount timed out"
+
+    data = store.mount_point(await store.create("db", {}, {}))
+    for directory in (data, mount_disk(data / "inner")):
+        (directory / "rows").touch()
+    with monkeypatch.context() as patch:
+        patch.setattr("cluster.volumes.store.run", fail)
+        await store.remove("db")
+    assert len(rows_on(tmp_path)) == 2
+    await store.delete_leftovers()
+    assert not rows_on(tmp_path)
