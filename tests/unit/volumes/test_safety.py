@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, MountKind
 from cluster.model.errors import FailedPreconditionError
@@ -141,3 +143,51 @@ async def test_bound_directory_is_mounted_like_a_bind_mount(
     mount = Mount(MountKind.VOLUME, "/v", "db", is_read_only=is_read_only, driver_options=options)
     (point,) = await mounts.prepare("task", [mount], ImageFiles())
     assert point == MountPoint("/v", str(directory), ("rbind", *expected), hidden=("/keys",))
+
+
+@pytest.mark.usefixtures("canary")
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_copy_stops_before_the_file_that_does_not_fit(layer: Path, is_repeated: bool) -> None:
+    """A first copy does not even begin."""
+    os.truncate(layer / "data/file", 300 * 1024**2)
+    (layer / "data/small").touch()
+    (volume := layer.with_name("volume")).mkdir()
+    if is_repeated:
+        (volume / "earlier").touch()
+    command = helper_command("cluster.volumes.copier", "files", "/data", str(volume), str(layer))
+    assert b"no space left" in subprocess.run(command, capture_output=True, check=False).stderr
+    assert {it.name for it in volume.iterdir()} == ({"earlier", "small"} if is_repeated else set())
+
+
+@pytest.mark.usefixtures("canary")
+async def test_task_gets_an_empty_volume_on_a_nearly_full_disk(
+    store: VolumeStore, layer: Path
+) -> None:
+    (layer / "data/file").unlink()
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=10m")
+    volume = (await store.attach("task", [VolumeRequest("/data", "db")]))["/data"]
+    await store.fill(volume, "/data", [str(layer)], (0, 0))
+
+
+COPY_WITH_FAILING_SYNC = """
+import sys
+from cluster.linux import syscalls
+from cluster.volumes import copier
+syscalls.sync_file_system = lambda _: sys.exit("failed to sync")
+copier.main("files", "/data", *sys.argv[1:])
+"""
+
+
+@pytest.mark.usefixtures("canary")
+@pytest.mark.parametrize("has_files", [True, False])
+def test_copy_waits_for_the_disk_only_if_it_has_files(layer: Path, has_files: bool) -> None:
+    (volume := layer.with_name("volume")).mkdir()
+    if not has_files:
+        (layer / "data/file").unlink()
+    result = subprocess.run(
+        [sys.executable, "-S", "-c", COPY_WITH_FAILING_SYNC, volume, layer],
+        env={"PYTHONPATH": str(Path(__file__).parents[3])},
+        capture_output=True,
+        check=False,
+    )
+    assert result.stderr == (b"failed to sync\n" if has_files else b"")

@@ -8,17 +8,18 @@ import subprocess
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from cluster.aio.task_group import TaskGroup
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
-from cluster.model.errors import FailedPreconditionError
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
 from cluster.model.faults import FaultBoard
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import AttachedVolume, VolumeStore, run
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, requires
-from tests.unit.polling import wait_until
+from tests.unit.polling import has_exited, wait_until
 from tests.unit.trees import nest
 
 needs_root = requires(NAMESPACES, OTHER_USERS)
@@ -74,6 +75,15 @@ async def test_empty_volume_is_filled_from_image_once(
 async def test_image_symlink_cannot_copy_host_files(store: VolumeStore, layers: list[str]) -> None:
     volume = await attach(store, "task", "settings")
     await store.fill(volume, "/settings", layers, ROOT)
+    assert list(volume.path.iterdir()) == []
+
+
+@pytest.mark.usefixtures("canary")
+async def test_volume_stays_empty_if_the_image_has_a_file_at_its_target(
+    store: VolumeStore, layers: list[str]
+) -> None:
+    volume = await attach(store, "task", "db")
+    await store.fill(volume, "/var/lib/db/kept", layers[:1], ROOT)
     assert list(volume.path.iterdir()) == []
 
 
@@ -143,12 +153,14 @@ async def test_copy_keeps_links_and_modes_but_no_devices(
     (data / "bin/su").chmod(0o4711)
     (data / "link").hardlink_to(data / "bin/su")
     os.mkfifo(data / "fifo")
+    os.utime(data / "bin/su", (1, 2))
     os.mknod(data / "device", 0o020666)  # 0:0 has no driver
     volume = await attach(store, "task", "db")
     await store.fill(volume, "/../../data", [str(data.parent)], ROOT)
     assert {it.name for it in volume.path.iterdir()} == {"bin", "link", "fifo"}
     assert (volume.path / "link").samefile(volume.path / "bin/su")
     assert (volume.path / "link").stat().st_mode & 0o7777 == 0o4711
+    assert (volume.path / "link").stat().st_mtime == 2
 
 
 @pytest.mark.parametrize("link", ["/canary", "../" * 20 + "canary"], ids=["absolute", "relative"])
@@ -236,3 +248,39 @@ async def test_damage_is_reported_until_it_is_repaired(
 )
 async def test_command_fails_by_its_exit_status(script: str, expected: str) -> None:
     assert await run("sh", "-c", script, timeout_s=60) == expected
+
+
+async def test_command_is_killed_when_it_is_canceled(tmp_path: Path) -> None:
+    """A copy would otherwise go on writing to a volume that a task already uses."""
+    file = tmp_path / "pid"
+    async with TaskGroup() as group:
+        running = group.create_task(
+            run("sh", "-c", f"echo $$ >{file}; exec sleep 99", timeout_s=99)
+        )
+        await wait_until(lambda: file.exists() and file.read_text())
+        process = psutil.Process(int(file.read_text()))
+        running.cancel()
+    await wait_until(lambda: has_exited(process))
+
+
+async def test_volume_with_invalid_options_is_not_created(store: VolumeStore) -> None:
+    with pytest.raises(InvalidArgumentError, match="invalid option"):
+        await store.create("db", {}, {"shared": "true"})
+    assert await store.volumes() == []
+
+
+async def test_kept_anonymous_volume_outlives_its_task(store: VolumeStore) -> None:
+    volume = await attach(store, "task", "")
+    await store.set_kept("task", is_kept=True)
+    await store.release("task")
+    assert volume.path.is_dir()
+
+
+async def test_server_of_a_volume_is_passed_to_the_kernel_by_address(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def mount(*arguments: str, **_options: object) -> str:
+        return "" if {"addr=127.0.0.1,rw", "addr=::1,rw"} & {*arguments} else "Invalid argument"
+
+    monkeypatch.setattr("cluster.volumes.store.run", mount)
+    await attach(store, "task", "remote", type="nfs", device=":/srv", o="addr=localhost,,rw")
