@@ -7,6 +7,7 @@ import io
 import json
 import stat
 import string
+import subprocess
 import tarfile
 from contextlib import suppress
 from pathlib import Path
@@ -141,17 +142,39 @@ def test_manifest_gives_only_default_hostnames(hostnames: object) -> None:
     [
         {"db 1\n": "0123456789ab"},
         {f"db.{slot}": "0123456789ab" for slot in range(tar_format.HOSTNAMES_MAX + 1)},
+        {"db.1": 1},
+        ["db.1"],
     ],
-    ids=["owner", "count"],
+    ids=["owner", "count", "number", "list"],
 )
-def test_forged_hostnames_are_rejected(hostnames: dict[str, str]) -> None:
+def test_forged_hostnames_are_rejected(hostnames: object) -> None:
+    assert tar_format.read_hostnames_untrusted({"db.1": "0123456789ab"})
     with pytest.raises(ValueError, match="hostnames"):
         tar_format.read_hostnames_untrusted(hostnames)
 
 
-def test_archive_without_a_top_directory_is_rejected() -> None:
-    with pytest.raises(ValueError, match="unexpected path 'sha256'"):
-        decode(b"".join(tar_format.encode_archive(MANIFEST, [])))
+@pytest.mark.parametrize(
+    "top", [b"", member("data"), member("other", tarfile.DIRTYPE)], ids=["none", "file", "name"]
+)
+def test_archive_without_its_top_directory_is_rejected(top: bytes) -> None:
+    archive = io.BytesIO(b"".join(tar_format.encode_archive(MANIFEST, [top])))
+    with pytest.raises(ValueError, match="unexpected path"):
+        next(ArchiveReader(archive).members_untrusted())
+
+
+def test_hard_link_is_not_also_a_symlink() -> None:
+    record = Record("b", stat.S_IFREG, 0, 0, 0, 0, {}, hard_link="/a")
+    assert decode(archive_of(member("data/a"), *encode_member("/b", record)))[2] == (record, [])
+
+
+@pytest.mark.parametrize("length", [len(SMALL), SMALL.rindex(b"sha256")], ids=["whole", "cut"])
+def test_copy_is_valid_for_tar_only_if_the_archive_is_complete(length: int) -> None:
+    copy = io.BytesIO()
+    with suppress(ValueError):
+        list(ArchiveReader(io.BytesIO(SMALL[:length]), copy.write).members_untrusted())
+    listed = subprocess.run(["tar", "-t"], input=copy.getvalue(), capture_output=True, check=False)
+    assert b"data/a" in listed.stdout
+    assert (listed.returncode == 0) == (length == len(SMALL))
 
 
 def test_directory_is_left_before_its_sibling() -> None:
