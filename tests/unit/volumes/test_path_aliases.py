@@ -13,6 +13,7 @@ VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
 @pytest.mark.parametrize(
     ("mounts", "expected"),
     [
+        ([], []),
         ([ROOT], []),
         ([ROOT, VAR], []),
         ([ROOT, VAR, "30 22 8:2 / /mnt/a\\040b rw - ext4 /dev/sda2 rw"], ["/mnt/a b/lib/hivewire"]),

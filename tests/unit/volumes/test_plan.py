@@ -35,6 +35,7 @@ def show(points: tuple[MountPoint, ...]) -> list[str]:
             ["/rootfs <- / rbind,rslave -/run/hivewire -/run/hw.sock -/var/lib/hivewire"],
         ),
         ([Mount(MountKind.BIND, "/data", "/srv", is_recursive=False)], ["/data <- /srv bind"]),
+        ([Mount(MountKind.TMPFS, "/t", is_executable=True)], ["/t <-  exec"]),
         ([bind("/run", "/var/run")], ["/var/run <- /run rbind -/hivewire -/hw.sock"]),
         ([bind("/var/lib/hivewire2", "/x")], ["/x <- /var/lib/hivewire2 rbind"]),
         (
@@ -82,3 +83,8 @@ def test_socket_gets_a_placeholder_only_inside_a_mount_of_the_hosts_run() -> Non
         ("/var/run", "rbind", "placeholder=/docker.sock"),
         ("/run/docker.sock", "rbind"),
     ]
+
+
+def test_mount_of_the_hosts_run_gets_no_placeholder_for_another_file() -> None:
+    mounts = [bind("/run", "/run"), bind("/srv/file", "/run/docker.sock")]
+    assert plan(mounts, {it.target: it.source for it in mounts}, ())[0].options == ("rbind",)
