@@ -117,6 +117,8 @@ INVALID: dict[str, Callable[[], bytes]] = {
     "invalid (size|offset|tar header)": lambda: archive([Entry("f", pax={"size": "-512"})]),
     "no space left": lambda: archive([Entry("f", pax={"size": str(2**30)})]),
     "invalid owner": lambda: archive([Entry("f", uid=2**32 - 1, mode=0o4755)]),
+    "expected a UID and GID": lambda: archive([Entry("f", gid=2**32 - 1, mode=0o2755)]),
+    "invalid tar type": lambda: archive([Entry("f", kind=b"Z")]),
     "expected a directory": lambda: archive([symlink(".", "/canary")]),
     "No such file": lambda: archive([hard_link("f", "/canary/file")]),
     "invalid path": lambda: archive([Entry("d/" * 50_000)]),

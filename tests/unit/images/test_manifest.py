@@ -12,7 +12,9 @@ from hypothesis import strategies as st
 from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
+    HistoryEntry,
     read_description_untrusted,
+    read_listed_untrusted,
     read_manifest_or_index_untrusted,
     read_manifest_untrusted,
 )
@@ -128,3 +130,42 @@ def test_tls_verification_is_skipped_only_on_loopback() -> None:
         assert parse_reference(f"{host}/image").is_local
     for host in ("127.example.com", "127.0.0.1.example.com:5000", "127.0.0.999", "localhost.com"):
         assert not parse_reference(f"{host}/image").is_local
+
+
+def test_layer_cannot_be_named_by_a_path() -> None:
+    with pytest.raises(ImageError, match="only sha256 digests"):
+        read_description_untrusted(b'{"rootfs": {"diff_ids": ["sha256:../../etc"]}}')
+
+
+def test_configuration_is_read_without_its_meaningless_values() -> None:
+    ports = ["80", "53/UDP", "0/tcp", "65536/tcp", "1-2/tcp", "8/icmp", "\u0668/tcp", "9" * 5000]
+    config: dict[str, object] = {
+        "Entrypoint": ["init", "--"],
+        "Cmd": ["serve"],
+        "User": "70:71",
+        "Env": ["A=b=c", "=nameless"],
+        "ExposedPorts": dict.fromkeys(ports),
+        "Healthcheck": {"Test": ["CMD", "true"], "Timeout": -1},
+    }
+    found = read_description_untrusted(configuration(config)).config
+    assert (found.entry_point, found.command, found.user) == (("init", "--"), ("serve",), "70:71")
+    assert found.environment == (("A", "b=c"),)
+    assert found.exposed_ports == (("tcp", 80), ("udp", 53))
+    assert found.health.timeout_s == 0
+
+
+def test_history_has_empty_strings_for_missing_values() -> None:
+    steps = [{"created": "2024", "created_by": "RUN make", "comment": "built"}, {}]
+    document = json.dumps({"rootfs": {"diff_ids": [DIGEST]}, "history": steps}).encode()
+    assert read_description_untrusted(document).history == (
+        HistoryEntry("2024", "RUN make", "built", False),
+        HistoryEntry("", "", "", False),
+    )
+
+
+def test_platforms_of_an_index_omit_attestations_and_entries_without_one() -> None:
+    platforms = [{"os": name, "architecture": "arm64"} for name in ("linux", "unknown")]
+    listed = [{"digest": DIGEST, "platform": it} for it in (*platforms, None)]
+    found = read_manifest_or_index_untrusted(json.dumps({"manifests": listed}).encode())
+    assert [(it.os, it.architecture) for it in found.platforms] == [("linux", "arm64")]
+    assert read_listed_untrusted(json.dumps(MANIFEST).encode()) == []
