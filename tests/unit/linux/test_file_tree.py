@@ -79,4 +79,12 @@ def test_bind_mount_is_neither_measured_nor_removed(tmp_path: Path, canary: Path
     for top in (mounted, mounted.parent):
         with pytest.raises(OSError, match="cross-device"):
             remove_tree(top)
+        remove_tree(top, ignore_errors=True)
     assert list(mounted.parent.iterdir()) == [mounted]
+
+
+def test_relative_path_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "tree/inner").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path)
+    remove_tree("tree")
+    assert not list(tmp_path.iterdir())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import stat
 import tarfile
 import tempfile
 from contextlib import suppress
@@ -103,3 +104,16 @@ def test_damaged_header_is_not_the_end_of_the_stream(tmp_path: Path) -> None:
     stream = io.BytesIO(tarfile.TarInfo("a").tobuf() + b"?" * 1024)
     with pytest.raises(OSError, match="invalid tar archive"):
         unpack_untrusted(stream, Destination(tmp_path, ".", tmp_path))
+
+
+def packed_names(path: str) -> list[str]:
+    pack(path, "top", stream := io.BytesIO())
+    with tarfile.open(fileobj=io.BytesIO(stream.getvalue())) as archive:
+        return archive.getnames()
+
+
+def test_pack_skips_sockets_devices_and_the_files_of_the_kernel(tmp_path: Path) -> None:
+    os.mknod(tmp_path / "socket", stat.S_IFSOCK)
+    assert packed_names(str(tmp_path)) == ["top"]
+    assert packed_names("/dev/null") == []
+    assert packed_names("/proc") == ["top"]
