@@ -24,7 +24,7 @@ from cluster.volumes.record import EXTENT_BYTES_MAX, Record
 from cluster.volumes.tar_format import encode_member
 from tests.support.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
 from tests.unit.volumes.archive_process import ROOTLESS, helper
-from tests.unit.volumes.exports import MANIFEST, archive_of
+from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, member
 
 pytestmark = pytest.mark.usefixtures("canary")
 ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 0, 4, 5, -1, 16, 5, -1, 32, 0, -1)
@@ -345,6 +345,69 @@ def test_attributes_of_the_host_are_left_behind(source: Path, tmp_path: Path) ->
 def test_oversized_extent_is_rejected(tmp_path: Path, length: int) -> None:
     file = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, length).encode()
     file += struct.pack(">QI", 0, length) + bytes(EXTENT_BYTES_MAX + 12)
-    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
-    done = helper("unpack", tmp_path / "new", record(".", stat.S_IFDIR) + file + end)
+    done = helper("unpack", tmp_path / "new", stream_of(file))
     assert (b"too large" in done.stderr) == (length > EXTENT_BYTES_MAX)
+
+
+def stream_of(entries: bytes) -> bytes:
+    end = Record(".", stat.S_IFDIR | 0o755, 0, 0, 0, 0, {}, is_leaving=True).encode()
+    return record(".", stat.S_IFDIR) + entries + end
+
+
+UNMEASURED = {
+    "nothing": record("a", stat.S_IFREG),
+    "directory": stream_of(b"").replace(b'"."', b'"a"'),
+    "symlink": record("a", stat.S_IFLNK, "target"),
+    "attribute": record("a", stat.S_IFREG).replace(b"{}", b'{"user.a": "00"}'),
+    "size": record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, 2"),
+    "data": Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 1).encode()
+    + struct.pack(">QIc12x", 0, 1, b"x"),
+}
+
+
+@pytest.mark.parametrize("kind", UNMEASURED)
+def test_stream_cannot_use_more_space_than_was_measured(tmp_path: Path, kind: str) -> None:
+    done = helper("unpack", tmp_path / "new", stream_of(UNMEASURED[kind]), usage=(1, 6000, 2))
+    assert (b"larger than measured" in done.stderr) == (kind != "nothing")
+
+
+def test_entry_cannot_be_created_through_a_path(tmp_path: Path) -> None:
+    stream = stream_of(record("a", stat.S_IFLNK, ".") + record("a/b", stat.S_IFREG))
+    assert b"invalid file name" in helper("unpack", tmp_path / "new", stream).stderr
+
+
+def test_many_hard_links_need_few_descriptors(tmp_path: Path) -> None:
+    directory = stream_of(record("a", stat.S_IFREG)).replace(b'"."', b'"d"')
+    links = b"".join(record(str(it), stat.S_IFREG, hard_link="/d/a") for it in range(100))
+    done = helper(
+        "unpack", tmp_path / "new", stream_of(directory + links), ("prlimit", "--nofile=50")
+    )
+    assert done.stderr == b""
+
+
+@pytest.mark.parametrize("verb", ["unpack", "restore"])
+def test_copy_that_cannot_fit_is_not_begun(tmp_path: Path, verb: str) -> None:
+    manifest = MANIFEST.replace(b'"size_bytes": 1', b'"size_bytes": %d' % 2**30)
+    streams = {
+        "unpack": stream_of(record("a", stat.S_IFREG)),
+        "restore": archive_of(member("data/a"), manifest=manifest),
+    }
+    done = helper(verb, tmp_path / "new", streams[verb], usage=(2**30, 2**30, 9))
+    assert b"no space left" in done.stderr
+    assert not list((tmp_path / "new").iterdir())
+
+
+@pytest.mark.parametrize(
+    ("limit", "members", "message"),
+    [
+        ("size=257m", [member("data/a", content=bytes(2**21))], b"no space left"),
+        ("nr_inodes=4300", [member(f"data/{it}") for it in range(300)], b"no inodes left"),
+    ],
+    ids=["bytes", "inodes"],
+)
+def test_export_that_understates_its_size_cannot_fill_the_disk(
+    tmp_path: Path, limit: str, members: list[bytes], message: bytes
+) -> None:
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, limit)
+    assert json.loads(helper("restore", tmp_path / "small", SMALL).stdout) == {"a": "b"}
+    assert message in helper("restore", tmp_path / "new", archive_of(*members)).stderr
