@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
 
-from cluster.aio.storage import StorageGuard
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.aio.task_group import TaskGroup
-from cluster.linux import syscalls
+from cluster.linux import mount_table, syscalls
+from cluster.linux.mount_table import MountEntry
 from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
 from cluster.volumes import task_disks
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
@@ -214,3 +217,92 @@ async def test_failed_mount_is_a_fault_until_it_succeeds_or_expires(
     monkeypatch.setattr(task_disks, "SERVER_DOWN_S", 0.0)
     node.disks.report_server_down("/expired", "db")
     assert await node.monitor() == faults_of(FaultKind.STORAGE_HUNG, "/down")
+
+
+async def test_restored_copy_is_accepted_in_place_of_the_directory(node: Node) -> None:
+    mount("/srv", "/srv/rows")
+    await node.start(bound("/srv"))
+    mount("/srv")
+    with pytest.raises(DiskUnavailableError, match="data in /srv: its files are gone"):
+        await node.disks.check("task", "db", [bound("/srv")])
+    write("/srv/rows")
+    await node.start(bound("/srv"))
+    assert await node.monitor() == set()
+
+
+async def test_fstab_protects_only_a_bound_directory_without_a_record(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write("/srv/recorded/rows")
+    await node.start(bound("/srv/recorded"))
+    monkeypatch.setattr(mount_table, "FSTAB", Path("/") / "fstab")
+    mount_table.FSTAB.write_text("LABEL=pg /srv ext4 nofail 0 2\n")
+    await node.start(bound("/srv/recorded"), Source("/srv/unbound"))
+    with pytest.raises(DiskUnavailableError, match="nothing is mounted at /srv"):
+        await node.start(bound("/srv/new"))
+    assert await node.disks.accept("/srv")
+    await node.start(bound("/srv/new"), bound("/srv/another"))
+
+
+async def test_unbound_task_changes_no_record(node: Node) -> None:
+    mount("/srv", "/srv/data/rows")
+    await node.start(bound("/srv/data"))
+    node.disks.end("task")
+    await node.monitor()
+    recorded = dict(node.records)
+    mount("/srv", "/srv/data/other")
+    await node.disks.begin("reader", "backup", [Source("/srv/data")])
+    await node.monitor()
+    assert node.records == recorded
+
+
+async def test_task_of_the_previous_daemon_is_recorded_once_its_disk_is_there(node: Node) -> None:
+    node.records["/srv/other"] = DiskRecord("/srv")
+    node.disks.resume("task", "db", [bound("/srv/data")])
+    assert await node.monitor() == faults_of(FaultKind.STORAGE_MISSING, "/srv")
+    mount("/srv", "/srv/data/rows")
+    assert await node.monitor() == set()
+    mount("/srv")
+    assert await node.refusal(bound("/srv/data")) == (FaultKind.STORAGE_EMPTY, "/srv")
+
+
+async def test_idle_monitor_notices_a_refused_task_and_a_failed_mount(node: Node) -> None:
+    node.records["/srv"], board = DiskRecord("/srv"), FaultBoard()
+    missing = faults_of(FaultKind.STORAGE_MISSING, "/srv")
+    async with TaskGroup() as group:
+        running = group.create_task(node.disks.monitor(board))
+        await asyncio.sleep(0)
+        await node.refusal(bound("/srv"))
+        await wait_until(lambda: set(board.current()) == missing, timeout_s=3)
+        node.disks.report_server_down("/nfs", "db")
+        await wait_until(lambda: set(board.current()) > missing, timeout_s=3)
+        await node.disks.accept("/srv")
+        await wait_until(lambda: missing.isdisjoint(board.current()), timeout_s=3)
+        running.cancel()
+
+
+@pytest.mark.parametrize("hung", ["/srv", "/logs"])
+async def test_hung_disk_is_a_fault_until_it_responds(
+    node: Node, monkeypatch: pytest.MonkeyPatch, hung: str
+) -> None:
+    usage = StorageGuard.usage
+
+    async def hanging(guard: StorageGuard, entry: MountEntry) -> os.statvfs_result:
+        if entry.point == hung:
+            raise StorageTimeoutError(hung)
+        return await usage(guard, entry)
+
+    sources = (bound("/srv"), Source("/logs"))
+    for source in sources:
+        mount(source.path)
+    await node.start(*sources)
+    await node.monitor()
+    with monkeypatch.context() as patch:
+        patch.setattr(StorageGuard, "usage", hanging)
+        with pytest.raises(StorageTimeoutError):
+            await node.disks.check("next", "db", sources)
+        assert await node.monitor() == faults_of(FaultKind.STORAGE_HUNG, hung)
+        assert hung not in node.disks.usage
+        assert await node.disks.has_hung_data("task") == (hung == "/srv")
+        assert not await node.disks.has_hung_data("unknown")
+    assert await node.monitor() == set()

@@ -14,7 +14,7 @@ import pytest
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, MountKind
-from cluster.model.errors import FailedPreconditionError
+from cluster.model.errors import FailedPreconditionError, ForbiddenError
 from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.plan import MountPoint
@@ -191,3 +191,38 @@ def test_copy_waits_for_the_disk_only_if_it_has_files(layer: Path, has_files: bo
         check=False,
     )
     assert result.stderr == (b"failed to sync\n" if has_files else b"")
+
+
+@pytest.mark.usefixtures("canary")
+async def test_files_of_the_image_are_not_copied_with_nocopy(
+    store: VolumeStore, layer: Path
+) -> None:
+    mounts = TaskMounts(store, socket=layer.with_name("api"), private=[])
+    mount = Mount(MountKind.VOLUME, "/data", "db", is_not_copied=True)
+    await mounts.prepare("task", [mount], ImageFiles((str(layer),)))
+    assert not list(store.mount_point(await store.find("db")).iterdir())
+
+
+@pytest.mark.usefixtures("canary")
+async def test_reader_does_not_cancel_the_repetition_of_a_copy(
+    tmp_path: Path, store: VolumeStore, layer: Path
+) -> None:
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    catalog.create("db", {}, {})
+    catalog.set_being_filled("db", is_being_filled=True)
+    (catalog.data("db") / "file").write_text("ima")
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[])
+    reader = Mount(MountKind.VOLUME, "/data", "db", is_read_only=True, is_not_copied=True)
+    for task, mount in (("reader", reader), ("next", Mount(MountKind.VOLUME, "/data", "db"))):
+        await mounts.prepare(task, [mount], ImageFiles((str(layer),)))
+    assert (catalog.data("db") / "file").read_text() == "image"
+
+
+async def test_volume_cannot_be_bound_to_the_private_files_of_the_node(
+    tmp_path: Path, store: VolumeStore
+) -> None:
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[tmp_path])
+    options = (("type", "none"), ("o", "bind"), ("device", str(tmp_path)))
+    mount = Mount(MountKind.VOLUME, "/v", "db", driver_options=options)
+    with pytest.raises(ForbiddenError, match="private to the hivewire daemon"):
+        await mounts.prepare("task", [mount], ImageFiles())
