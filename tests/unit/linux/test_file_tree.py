@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -87,4 +89,24 @@ def test_relative_path_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     (tmp_path / "tree/inner").mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
     remove_tree("tree")
+    assert not list(tmp_path.iterdir())
+
+
+def test_deep_tree_is_removed(tmp_path: Path) -> None:
+    nest(tmp_path, OPEN_LEVELS_MAX + 5)
+    remove_tree(tmp_path / "d")
+    assert not list(tmp_path.iterdir())
+
+
+def test_directory_is_opened_up_for_an_unprivileged_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "tree/work").mkdir(parents=True)
+    (tmp_path / "tree/work/file").touch()
+    (tmp_path / "tree/work").chmod(0)
+    script = "import sys; from cluster.linux.file_tree import remove_tree; remove_tree(sys.argv[1])"
+    without_privileges = ("setpriv", "--bounding-set=-all") if os.geteuid() == 0 else ()
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
+    command = [*without_privileges, sys.executable, "-S", "-c", script, str(tmp_path / "tree")]
+    subprocess.run(command, check=True)
     assert not list(tmp_path.iterdir())
