@@ -49,6 +49,8 @@ def with_records(records: bytes) -> bytes:
 SLOW = {
     "digits": member("data/a", comment="1" * 5000),
     "overlap": with_records(b"2 " * 1000 + b"a=b\n"),
+    "zero length": with_records(b"6 a=b\n0 a=b\n"),
+    "unterminated": with_records(b"6 a=bc" * 100),
     "no newline": with_records(b"x" + b"1 hdrcharset=" * 100),
 }
 
@@ -62,6 +64,11 @@ def test_slow_header_is_rejected_without_the_patch(
     (tmp_path / "a.tar").write_bytes(archive_of(SLOW[name]))
     with pytest.raises((ValueError, OSError), match="header"):
         read(tmp_path / "a.tar")
+
+
+def test_honest_header_is_accepted_without_the_patch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tar_header, "IS_PATCHED", False)
+    assert decode(archive_of(member("data/a", comment="1" * 20)))[1][0].name == "a"
 
 
 def test_patch_is_detected_by_behavior_and_not_by_version() -> None:

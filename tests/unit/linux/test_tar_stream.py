@@ -18,7 +18,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, unpack_untrusted
+from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, top_of, unpack_untrusted
+from tests.support.prerequisites import OTHER_USERS, requires
 
 PATHS = st.lists(st.sampled_from(["a", "b", "..", "kept", "out"]), max_size=3).map("/".join)
 KINDS = st.sampled_from([REGTYPE, DIRTYPE, SYMTYPE, LNKTYPE])
@@ -117,3 +118,51 @@ def test_pack_skips_sockets_devices_and_the_files_of_the_kernel(tmp_path: Path) 
     assert packed_names(str(tmp_path)) == ["top"]
     assert packed_names("/dev/null") == []
     assert packed_names("/proc") == ["top"]
+
+
+def stream_of(*entries: tuple[str, bytes, int]) -> io.BytesIO:
+    """Return an archive of empty entries, given their names, types and modes."""
+    headers = b""
+    for name, kind, mode in entries:
+        entry = tarfile.TarInfo(name)
+        entry.type, entry.mode, entry.mtime, entry.uid, entry.linkname = kind, mode, 5, 70, "target"
+        headers += entry.tobuf()
+    return io.BytesIO(headers + bytes(1024))
+
+
+def test_unpack_merges_into_an_existing_directory(tmp_path: Path) -> None:
+    (tmp_path / "old").mkdir(0o700)
+    for name in ("link", "fifo"):
+        (tmp_path / "old" / name).write_text("mine")
+    stream = stream_of(
+        ("old", DIRTYPE, 0o777),
+        ("old/link", SYMTYPE, 0o777),
+        ("old/fifo", tarfile.FIFOTYPE, 0o666),
+        ("empty", DIRTYPE, 0o751),
+        ("implied/file", REGTYPE, 0o644),
+    )
+    unpack_untrusted(stream, Destination(tmp_path, ".", tmp_path))
+    assert [stat.S_IMODE((tmp_path / it).stat().st_mode) for it in ("old", "empty")] == [
+        0o700,
+        0o751,
+    ]
+    assert [(tmp_path / it).stat().st_mtime for it in ("empty", "implied/file")] == [5, 5]
+    assert (tmp_path / "old/link").readlink() == Path("target")
+    assert (tmp_path / "old/fifo").read_text() == "mine"
+
+
+@requires(OTHER_USERS)
+def test_unpack_with_owners_keeps_set_id_bits(tmp_path: Path) -> None:
+    destination = Destination(tmp_path, ".", tmp_path, lambda it: (it.uid, 71))
+    unpack_untrusted(stream_of(("su", REGTYPE, 0o4755)), destination)
+    status = (tmp_path / "su").stat()
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (70, 71, 0o4755)
+
+
+def test_entry_cannot_name_the_parent_of_the_destination(tmp_path: Path) -> None:
+    with pytest.raises(OSError, match="outside of"):
+        unpack_untrusted(stream_of(("..", DIRTYPE, 0o777)), Destination(tmp_path, ".", tmp_path))
+
+
+def test_top_entry_is_named_as_by_docker_cp() -> None:
+    assert [top_of(it) for it in ("/a/b/", "/a/.", "/a/..", "/")] == ["b", ".", ".", "."]
