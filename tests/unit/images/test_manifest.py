@@ -13,6 +13,7 @@ from cluster.images.image import ImageError
 from cluster.images.manifest import (
     MANIFEST_BYTES_MAX,
     HistoryEntry,
+    read_blob_sizes_untrusted,
     read_description_untrusted,
     read_listed_untrusted,
     read_manifest_or_index_untrusted,
@@ -44,6 +45,7 @@ def configuration(config: object) -> bytes:
         {"Volumes": {"/a\0b": None}},
         {"WorkingDir": "/d" * 4096},
         {"Env": ["A=\0"]},
+        {"Healthcheck": {"Test": ["CMD", "\0"]}},
         {"Healthcheck": {"Interval": 10**400}},
         {"Labels": {"large": "x" * MANIFEST_BYTES_MAX}},
         {"Labels": {"large": "x" * (MANIFEST_BYTES_MAX // 2)}},
@@ -73,14 +75,17 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
         {"layers": [{"digest": "sha256:../../etc"}]},
         {"layers": [{"digest": DIGEST}] * 128},
         {"layers": ()},
+        {"layers": [{"digest": DIGEST, "urls": ["http://169.254.169.254/"]}]},
+        {"annotations": {"large": "x" * MANIFEST_BYTES_MAX}},
         {"layers": [{"digest": DIGEST, "size": -1}]},
         {"annotations": dict.fromkeys(map(str, range(200_000)), "")},
     ],
 )
 def test_invalid_manifest_is_rejected(change: dict[str, object]) -> None:
     assert read_manifest_untrusted(json.dumps(MANIFEST).encode()).layers
-    with pytest.raises(ImageError):
-        read_manifest_untrusted(json.dumps({**MANIFEST, **change}).encode())
+    for read in (read_manifest_untrusted, read_blob_sizes_untrusted):
+        with pytest.raises(ImageError):
+            read(json.dumps({**MANIFEST, **change}).encode())
 
 
 @pytest.mark.parametrize(
@@ -132,9 +137,10 @@ def test_tls_verification_is_skipped_only_on_loopback() -> None:
         assert not parse_reference(f"{host}/image").is_local
 
 
-def test_layer_cannot_be_named_by_a_path() -> None:
-    with pytest.raises(ImageError, match="only sha256 digests"):
-        read_description_untrusted(b'{"rootfs": {"diff_ids": ["sha256:../../etc"]}}')
+@pytest.mark.parametrize("layers", [["sha256:../../etc"], [DIGEST] * 128], ids=["path", "count"])
+def test_configuration_with_invalid_layers_is_rejected(layers: list[str]) -> None:
+    with pytest.raises(ImageError):
+        read_description_untrusted(json.dumps({"rootfs": {"diff_ids": layers}}).encode())
 
 
 def test_configuration_is_read_without_its_meaningless_values() -> None:
@@ -145,13 +151,41 @@ def test_configuration_is_read_without_its_meaningless_values() -> None:
         "User": "70:71",
         "Env": ["A=b=c", "=nameless"],
         "ExposedPorts": dict.fromkeys(ports),
-        "Healthcheck": {"Test": ["CMD", "true"], "Timeout": -1},
+        "Healthcheck": {"Test": ["CMD", "true"], "Timeout": -1, "Retries": 5},
+        "StopSignal": "SIGINT",
+        "Labels": {"a": "b", "empty": None},
     }
     found = read_description_untrusted(configuration(config)).config
     assert (found.entry_point, found.command, found.user) == (("init", "--"), ("serve",), "70:71")
     assert found.environment == (("A", "b=c"),)
     assert found.exposed_ports == (("tcp", 80), ("udp", 53))
-    assert found.health.timeout_s == 0
+    assert (found.health.test, found.health.timeout_s, found.health.retries) == (
+        ("CMD", "true"),
+        0,
+        5,
+    )
+    assert (found.stop_signal, found.labels) == ("SIGINT", (("a", "b"), ("empty", "")))
+
+
+@pytest.mark.parametrize("value", ["2024", None])
+def test_description_has_empty_strings_for_missing_values(value: str | None) -> None:
+    document = {"rootfs": {"diff_ids": [DIGEST]}, "created": value, "author": value}
+    config = {"User": None, "StopSignal": None}
+    found = read_description_untrusted(json.dumps({**document, "config": config}).encode())
+    assert (found.created, found.author) == (value or "", value or "")
+    assert (found.config.user, found.config.stop_signal) == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("document", "media_type"),
+    [
+        (MANIFEST, "application/vnd.oci.image.manifest.v1+json"),
+        ({"manifests": ()}, "application/vnd.oci.image.index.v1+json"),
+        ({"mediaType": "application/json"}, "application/json"),
+    ],
+)
+def test_media_type_is_inferred_only_if_it_is_missing(document: object, media_type: str) -> None:
+    assert read_manifest_or_index_untrusted(json.dumps(document).encode()).media_type == media_type
 
 
 def test_history_has_empty_strings_for_missing_values() -> None:
