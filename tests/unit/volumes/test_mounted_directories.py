@@ -10,11 +10,13 @@ from pathlib import Path
 import pytest
 
 from cluster.linux import syscalls
+from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
 from cluster.model.faults import Fault, FaultKind
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.directory_calls import read_contents
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
+from cluster.volumes.mounts import MountRequest, TaskMounts
 from cluster.volumes.store import VolumeStore
 
 
@@ -196,3 +198,34 @@ async def test_files_stay_while_a_mount_in_the_volume_cannot_be_detached(
     assert len(rows_on(tmp_path)) == 2
     await store.delete_leftovers()
     assert not rows_on(tmp_path)
+
+
+@pytest.mark.parametrize("kind", [MountKind.BIND, MountKind.VOLUME])
+async def test_bound_replica_waits_for_its_disk_across_a_restart(
+    store: VolumeStore, tmp_path: Path, kind: MountKind
+) -> None:
+    disk = mount_disk(tmp_path / "srv")
+    options = (("type", "none"), ("o", "bind"), ("device", str(disk)))
+    mount = Mount(
+        kind, "/data", str(disk) if kind is MountKind.BIND else "db", driver_options=options
+    )
+    request = MountRequest("task", [mount], "db.1", ["/data"])
+    await TaskMounts(store, socket=tmp_path / "api", private=()).begin(request)
+    syscalls.unmount(str(disk), 0)
+    with closing(VolumeStore(tmp_path, lambda: 1.0)) as restarted:
+        mounts = TaskMounts(restarted, socket=tmp_path / "api", private=())
+        with pytest.raises(DiskUnavailableError, match="nothing is mounted"):
+            await mounts.check(request)
+        assert await restarted.accept_disk(str(disk))
+        await mounts.check(request)
+
+
+async def test_removal_on_a_full_disk_is_saved_once_the_files_are_deleted(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    data = (await store.attach("ended", [VolumeRequest("/data", "db")]))["/data"].path
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=1m")
+    with pytest.raises(OSError, match="No space left"):
+        (data / "rows").write_bytes(bytes(2**20))
+    await store.remove("db", ["ended"])
+    assert Catalog(tmp_path, lambda: 1.0).users("db") == []

@@ -226,3 +226,13 @@ async def test_volume_cannot_be_bound_to_the_private_files_of_the_node(
     mount = Mount(MountKind.VOLUME, "/v", "db", driver_options=options)
     with pytest.raises(ForbiddenError, match="private to the hivewire daemon"):
         await mounts.prepare("task", [mount], ImageFiles())
+
+
+async def test_docker_directory_is_created_for_a_task_that_binds_it(
+    tmp_path: Path, store: VolumeStore
+) -> None:
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[tmp_path])
+    mount = Mount(MountKind.BIND, "/logs", "/var/lib/docker/containers")
+    (point,) = await mounts.prepare("task", [mount], ImageFiles())
+    assert point.source == str(store.docker_root / "containers")
+    assert store.docker_root.stat().st_mode & 0o077 == 0
