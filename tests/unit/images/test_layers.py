@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from cluster.images.image import ImageError
-from cluster.images.layers import Layers, LayerSource
+from cluster.images.layers import Layers, LayerSource, unpack_draft
 from cluster.linux.file_tree import remove_tree
 from deploy.demo.registry.packing import Blob, Entry, archive, directory, symlink
-from tests.support.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, OTHER_USERS, requires
 from tests.unit.images.layers import HONEST, hard_link, unpack
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
@@ -72,3 +72,28 @@ def test_later_entry_replaces_an_earlier_one_of_another_type(store: Path) -> Non
     assert (top / "implied").stat().st_mode == stat.S_IFDIR | 0o755
     assert (top / "to-device").is_symlink()
     assert (top / "copy").read_text() == "file"
+
+
+@requires(OTHER_USERS)
+def test_entry_keeps_its_type_owner_and_attributes(store: Path) -> None:
+    bind_service = "\1\0\0\2\0\4" + "\0" * 14  # effective, unlike CAP_NET_RAW would be
+    attributes = {"user.text": "a plain value", "security.capability": bind_service}
+    entries = [
+        Entry("file", uid=70, gid=71, attributes=attributes, pax={"user.bare": "no attribute"}),
+        Entry("fifo", kind=tarfile.FIFOTYPE),
+    ]
+    unpack(store, "top", [], archive(entries), is_drafted=False)
+    file = store / "top/file"
+    assert (file.stat().st_uid, file.stat().st_gid) == (70, 71)
+    assert {it: os.getxattr(file, it).decode() for it in os.listxattr(file)} == attributes
+    assert (store / "top/fifo").is_fifo()
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [hard_link("new", "file"), Entry("file", kind=tarfile.BLKTYPE), Entry("implied/file")],
+    ids=["hard link", "device", "implied parent"],
+)
+def test_layer_that_depends_on_lower_ones_has_no_draft(store: Path, entry: Entry) -> None:
+    (blob := store.with_name("blob")).write_bytes(archive([entry]))
+    assert asyncio.run(unpack_draft(blob, store / "draft")) is None
