@@ -173,7 +173,6 @@ def _sign(
     public_key = _request_key_untrusted(csr)
     ca = x509.load_pem_x509_certificate(root.certificate)
     expires = min(_moment(now + validity_s), ca.not_valid_after_utc)
-    authority_key = x509.SubjectKeyIdentifier.from_public_key(_ec_public_key(ca))
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -187,7 +186,7 @@ def _sign(
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(authority_key),
+            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(_key_identifier(ca)),
             critical=False,
         )
     )
@@ -195,6 +194,14 @@ def _sign(
         names = x509.SubjectAlternativeName(map(_general_name, hosts))
         builder = builder.add_extension(names, critical=False)
     return _pem(builder.sign(_load_key(root.key), hashes.SHA256()))
+
+
+def _key_identifier(ca: x509.Certificate) -> x509.SubjectKeyIdentifier:
+    """Return the value by which OpenSSL finds an issuer. A supplied root may have any."""
+    try:
+        return ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.SubjectKeyIdentifier.from_public_key(_ec_public_key(ca))
 
 
 def _general_name(host: str) -> x509.GeneralName:
