@@ -280,8 +280,8 @@ def check_root_untrusted(root: RootCa, now: float) -> None:
         now: Unix time in seconds.
 
     Raises:
-        CertificateError: If the certificate is not a self-signed elliptic curve CA, expires within
-            an hour, or does not match the key.
+        CertificateError: If the certificate is not a self-signed elliptic curve CA, is not valid
+            yet, expires within an hour, or does not match the key.
     """
     parsed = _load_untrusted(root.certificate)
     _ec_public_key(parsed)
@@ -290,6 +290,7 @@ def check_root_untrusted(root: RootCa, now: float) -> None:
     try:
         parsed.verify_directly_issued_by(parsed)
         is_ca = parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+        start = parsed.not_valid_before_utc
         ends_at = parsed.not_valid_after_utc.timestamp()
     except (InvalidSignature, x509.ExtensionNotFound, *_PARSE_ERRORS) as error:
         raise CertificateError(
@@ -297,6 +298,8 @@ def check_root_untrusted(root: RootCa, now: float) -> None:
         ) from error
     if not is_ca or ends_at < now + NODE_VALIDITY_S_MIN:
         raise CertificateError("the certificate is not a CA certificate, or expires within an hour")
+    if start.timestamp() > now:
+        raise CertificateError(f"it is not valid before {start}: check the clocks of both hosts")
 
 
 def issuer_digest(certificate: bytes, ca_certificates: bytes) -> bytes:

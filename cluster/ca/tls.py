@@ -16,15 +16,18 @@ cluster CA has not signed, so secrets must never be sent over its connections.
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from cluster.ca.certificates import PeerIdentity, check_time, read_identity_untrusted
 from cluster.ca.errors import CertificateError
-from cluster.ca.files import CertificateDirectory
+from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
+from dataplane.memfd import memfd_create
 
 ALPN_HTTP = "http/1.1"
 ALPN_RAFT = "hivewire-raft/1"
@@ -123,6 +126,41 @@ def pinning_context() -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
+
+
+def load_from_memory(context: ssl.SSLContext, certificate: bytes, key: bytes) -> None:
+    """Give a context its PEM certificate and key, without writing them to disk."""
+    with os.fdopen(memfd_create("key"), "wb", buffering=0) as file:
+        file.write(certificate + key)
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+
+
+def check_handshake(credentials: Credentials) -> None:
+    """Verify that OpenSSL accepts credentials from both a client and a server, ignoring the time.
+
+    Raises:
+        CertificateError: If it does not.
+    """
+    client, server = _context(ssl.PROTOCOL_TLS_CLIENT), _context(ssl.PROTOCOL_TLS_SERVER)
+    requests, responses = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        for context in (client, server):
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= _NO_CHECK_TIME
+            context.load_verify_locations(cadata=credentials.ca.decode())
+            load_from_memory(context, credentials.certificate, credentials.key)
+        ends = (
+            client.wrap_bio(responses, requests),
+            server.wrap_bio(requests, responses, server_side=True),
+        )
+        for end in ends:
+            with suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+        for end in ends:
+            end.do_handshake()
+    except ssl.SSLError as error:
+        raise CertificateError(f"nodes would refuse the certificates it signs: {error}") from error
 
 
 def identity_of(

@@ -7,13 +7,12 @@ API server, and rotating the node CA does not invalidate user certificates.
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import Iterable
 
 from cluster.ca.certificates import ROOT_VALIDITY_S, issue_for_api, new_request
+from cluster.ca.tls import load_from_memory
 from cluster.model.cluster import RootCa
-from dataplane.memfd import memfd_create
 
 
 def server_context(root: RootCa, hosts: Iterable[str], now: float) -> ssl.SSLContext:
@@ -34,7 +33,5 @@ def server_context(root: RootCa, hosts: Iterable[str], now: float) -> ssl.SSLCon
     context.verify_mode = ssl.CERT_REQUIRED
     context.num_tickets = 0
     context.load_verify_locations(cadata=root.certificate.decode())
-    with os.fdopen(memfd_create("key"), "wb", buffering=0) as file:
-        file.write(certificate + request.key)
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    load_from_memory(context, certificate, request.key)
     return context
