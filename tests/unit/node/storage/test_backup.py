@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from cluster.aio.storage import StorageGuard
 from cluster.ca.authority import authority_of
-from cluster.ca.certificates import BACKDATE_S, is_key_of, verify_untrusted
+from cluster.ca.certificates import BACKDATE_S, is_key_of, new_request, verify_untrusted
 from cluster.consensus.recovery import RecoveredState, replay_log
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.control.certificates import ca_rotation
@@ -22,22 +22,29 @@ from cluster.control.liveness import LivenessInputs, LivenessMonitor, LivenessSa
 from cluster.control.problem_rules.observations import Observations
 from cluster.control.problems import find_problems
 from cluster.model.cluster import Cluster, NextCa, RootCa
-from cluster.model.errors import InvalidArgumentError, UnavailableError
+from cluster.model.container import Mount, MountKind
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError, UnavailableError
 from cluster.model.faults import FaultBoard
-from cluster.model.ids import NodeId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.protocol_level import LEVEL
+from cluster.model.service import TaskSpec
+from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding
 from cluster.node.manager.backup_schedule import RETRY_S, keep_backups, name_of
+from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
 from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
 from cluster.node.storage.config import BackupPlan
 from cluster.node.storage.configured_paths import ConfiguredPaths
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
+from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.apply import apply
 from cluster.state.changes import PutCluster, PutNode, PutVolumeBinding
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import tasks_of
 from cluster.store.replica import Replica
 from cluster.volumes.catalog import data_directory
 from tests.unit.node.founded import MADE
@@ -158,12 +165,12 @@ def test_restored_manager_is_paused_only_if_it_lacks_a_bound_volume(tmp_path: Pa
     assert not pause_if_volumes_are_missing(snapshot, node, tmp_path)
 
 
-def stored_state(keystore: KeyStore) -> Snapshot:
+def stored_state(keystore: KeyStore, record: MembershipRecord = RECORD) -> Snapshot:
     replica = Replica()
     replay_log(
         DiskDirectory(keystore.root / RAFT_DIRECTORY),
-        node_id=RECORD.node,
-        cluster_id=RECORD.cluster,
+        node_id=record.node,
+        cluster_id=record.cluster,
         data_key=data_key(keystore),
         machine=replica,
     )
@@ -214,3 +221,83 @@ def test_recovered_state_on_disk_accepts_only_new_join_tokens(tmp_path: Path) ->
     restored = check_stored(MADE.cluster)
     force_new_cluster(keystore, RECORD, 1.7e9)
     check_stored(restored)
+
+
+def test_backup_is_rejected_if_its_key_does_not_match_its_certificate() -> None:
+    backup = replace(BACKUP, credentials=replace(MADE.credentials, key=new_request().key))
+    with pytest.raises(InvalidArgumentError, match="does not match its certificate"):
+        open_untrusted(encrypt_backup(backup, KEY), format_key(KEY))
+
+
+def test_backup_of_a_newer_release_is_rejected() -> None:
+    newer = encode_snapshot(Snapshot(level=LEVEL + 1))
+    with pytest.raises(InvalidArgumentError, match=f"failed to restore .* level {LEVEL + 1}"):
+        open_untrusted(encrypt_backup(replace(BACKUP, state=newer), KEY), format_key(KEY))
+
+
+@pytest.mark.parametrize(
+    ("volume", "state", "desired", "expected"),
+    [
+        ("missing", TaskState.STARTING, TaskState.RUNNING, TaskState.SHUTDOWN),
+        ("missing", TaskState.PENDING, TaskState.RUNNING, TaskState.RUNNING),
+        ("missing", TaskState.RUNNING, TaskState.RUNNING, TaskState.RUNNING),
+        ("missing", TaskState.STARTING, TaskState.REMOVE, TaskState.REMOVE),
+        ("present", TaskState.STARTING, TaskState.RUNNING, TaskState.RUNNING),
+    ],
+)
+def test_restore_stops_only_tasks_that_would_start_with_an_empty_volume(
+    tmp_path: Path, volume: str, state: TaskState, desired: TaskState, expected: TaskState
+) -> None:
+    node = MADE.node.id
+    spec = TaskSpec("db", mounts=(Mount(MountKind.VOLUME, "/data", volume),))
+    task = Task(TaskId("t"), ServiceId("s"), "db", spec, 1, node, desired_state=desired)
+    bindings = [
+        PutVolumeBinding(VolumeBinding(it, "db", 1, node, "m1")) for it in ("missing", "present")
+    ]
+    snapshot = replace(
+        apply(Snapshot(), [*MADE.changes, *bindings], 3),
+        tasks=tasks_of([replace(task, status=TaskStatus(state))]),
+    )
+    data_directory(tmp_path, "present").mkdir(parents=True)
+    restored = apply(snapshot, pause_if_volumes_are_missing(snapshot, node, tmp_path), 4)
+    assert restored.tasks[task.id].desired_state is expected
+
+
+def test_restore_leaves_a_drained_manager_drained(tmp_path: Path) -> None:
+    node = replace(MADE.node, spec=NodeSpec(Role.MANAGER, availability=Availability.DRAIN))
+    binding = PutVolumeBinding(VolumeBinding("data", "db", 1, node.id, "m1"))
+    snapshot = apply(Snapshot(), [*MADE.changes, PutNode(node), binding], 3)
+    restored = apply(snapshot, pause_if_volumes_are_missing(snapshot, node.id, tmp_path), 4)
+    assert restored.nodes[node.id].spec.availability is Availability.DRAIN
+
+
+def test_volumes_of_other_nodes_do_not_pause_a_restored_manager(tmp_path: Path) -> None:
+    binding = PutVolumeBinding(VolumeBinding("data", "db", 1, NodeId("w1"), "w1"))
+    snapshot = apply(Snapshot(), [*MADE.changes, binding], 3)
+    assert not pause_if_volumes_are_missing(snapshot, MADE.node.id, tmp_path)
+
+
+def test_recovery_expects_a_new_session_only_from_other_nodes_that_were_ready(
+    tmp_path: Path,
+) -> None:
+    keystore, record = KeyStore(tmp_path), replace(RECORD, node=MADE.node.id)
+    down = Node(NodeId("w1"), NodeSpec(Role.WORKER), NodeDescription("w1"), 2, state=NodeState.DOWN)
+    before = apply(Snapshot(), [*MADE.changes, PutNode(down)], 3)
+    restore(keystore, record, replace(BACKUP, state=encode_snapshot(before)), 1.7e9)
+    assert stored_state(keystore, record).nodes == before.nodes
+
+
+def test_forced_cluster_keeps_its_new_address_after_a_restart(tmp_path: Path) -> None:
+    keystore, moved = KeyStore(tmp_path), replace(RECORD, address="192.0.2.77")
+    restore(keystore, RECORD, BACKUP, 1.7e9)
+    force_new_cluster(keystore, moved, 1.7e9)
+    assert state_file.load(tmp_path) == moved
+
+
+def test_cluster_is_not_forced_from_a_damaged_log(tmp_path: Path) -> None:
+    keystore = KeyStore(tmp_path)
+    restore(keystore, RECORD, BACKUP, 1.7e9)
+    (tmp_path / RAFT_DIRECTORY / "log").unlink()
+    with pytest.raises(FailedPreconditionError, match=r"raft/log is damaged.*try another manager"):
+        force_new_cluster(keystore, RECORD, 1.7e9)
+    assert state_file.load(tmp_path) is None
