@@ -16,6 +16,7 @@ import pytest
 
 from cluster.api.backend.membership import InitRequest
 from cluster.api.backend.node_context import LocalState
+from cluster.ca.certificates import new_request
 from cluster.ca.unlock_keys import format_unlock_key
 from cluster.consensus.bootstrap import Bootstrap, InitialState
 from cluster.consensus.node import RaftNode
@@ -334,3 +335,27 @@ def test_shortage_of_descriptors_is_not_damage(keystore: KeyStore) -> None:
     with pytest.raises(OSError, match="Too many") as raised, reading(keystore.root / "node.json"):
         raise OSError(errno.EMFILE, "Too many open files")
     assert not isinstance(raised.value, DamagedFileError)
+
+
+@pytest.mark.parametrize("damage", NOT_DIRECTORIES)
+def test_image_store_on_a_hung_disk_is_left_alone(tmp_path: Path, damage: str) -> None:
+    for name in ("images", "worker"):
+        NOT_DIRECTORIES[damage](tmp_path / name)
+    directories.check(tmp_path, tmp_path / "run", None)
+    directories.make_replaceable(tmp_path, tmp_path / "run", None)
+    assert [it.name for it in tmp_path.iterdir()] == ["images"]
+    assert not directories.dangling_links(tmp_path, with_images=False)
+
+
+def test_link_to_the_unmounted_disk_of_tasks_is_kept_while_the_image_store_hangs(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "tasks").symlink_to("disk")
+    directories.make_replaceable(tmp_path, tmp_path / "run", None)
+    assert directories.dangling_links(tmp_path, with_images=False) == ["tasks"]
+
+
+def test_private_key_of_another_certificate_is_named(keystore: KeyStore) -> None:
+    keystore.certificates.key_path.write_bytes(new_request().key)
+    with pytest.raises(DamagedFileError, match=r"node\.key is damaged: it does not match"):
+        keystore.check(RECORD)

@@ -184,3 +184,15 @@ def test_old_local_cluster_is_deleted_only_by_local_down(tmp_path: Path) -> None
         assert tree(tmp_path) == before
     assert CliRunner().invoke(main, ["local", "down", "--dir", str(tmp_path)]).exit_code == 0
     assert not tmp_path.exists()
+
+
+def test_emptied_data_root_is_accepted_while_tasks_of_this_release_run(tmp_path: Path) -> None:
+    write(tmp_path, "run/netns/t-a")
+    directories.write_versions(tmp_path / "run")
+    check(tmp_path)
+
+
+def test_data_root_that_lost_its_version_is_recognized_by_its_other_files(tmp_path: Path) -> None:
+    write(tmp_path, "node.json", json_file(FORMAT))
+    write(tmp_path, "certificates/node.key")
+    check(tmp_path)

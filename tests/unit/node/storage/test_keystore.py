@@ -8,11 +8,12 @@ from unittest.mock import patch
 
 import pytest
 
-from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
+from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key, parse_unlock_key
 from cluster.model.errors import InvalidArgumentError
 from cluster.node.storage import keystore as keystore_module
-from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, KeyStore
+from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, LOCK_FILE, KeyStore
 from tests.unit.node.founded import MADE
+from tests.unit.power_loss import SyncedFiles
 
 FIRST, SECOND = bytes(range(KEY_BYTES)), bytes(KEY_BYTES)
 SECRETS = {GOSSIP_SECRET: b"g" * 32, DATA_KEY: b"d" * 32}
@@ -93,3 +94,50 @@ def test_failed_key_change_can_be_repeated_or_reverted(
     keystore.lock_with(final)
     assert KeyStore(keystore.root).is_locked is bool(final)
     check(keystore.root, final)
+
+
+def test_demoted_manager_without_a_raft_key_decrypts_its_other_keys(keystore: KeyStore) -> None:
+    keystore.lock_with(FIRST)
+    keystore.delete(DATA_KEY)
+    keystore.lock_with(b"")
+    assert not keystore.has(LOCK_FILE)
+    assert KeyStore(keystore.root).certificates.load_at_any_time()[0] == MADE.credentials
+
+
+def test_store_without_a_certificate_is_locked_by_its_raft_key(keystore: KeyStore) -> None:
+    keystore.certificates.remove()
+    keystore.delete(GOSSIP_SECRET)
+    keystore.lock_with(FIRST)
+    restarted = KeyStore(keystore.root)
+    assert restarted.is_locked
+    restarted.open(format_unlock_key(FIRST))
+    assert restarted.read(DATA_KEY) == SECRETS[DATA_KEY]
+
+
+def test_unlocking_completes_an_interrupted_encryption(keystore: KeyStore) -> None:
+    keystore.lock_with(FIRST)
+    (keystore.root / DATA_KEY).write_bytes(SECRETS[DATA_KEY])
+    KeyStore(keystore.root).open(format_unlock_key(FIRST))
+    assert SECRETS[DATA_KEY] not in (keystore.root / DATA_KEY).read_bytes()
+
+
+def test_unchanged_unlock_key_needs_no_disk_space(keystore: KeyStore) -> None:
+    """A manager applies the key after every change to the cluster state."""
+    keystore.lock_with(FIRST)
+    with patch("os.fsync", side_effect=OSError("disk full")):
+        keystore.lock_with(FIRST)
+
+
+def test_discarded_keys_do_not_return_after_a_power_loss(
+    keystore: KeyStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = SyncedFiles(monkeypatch)
+    keystore.lock_with(FIRST)
+    files = [it for it in keystore.root.rglob("*") if it.is_file()]
+    keystore.discard()
+    assert not [it for it in files if synced.exists(it)]
+
+
+def test_unlock_key_of_the_wrong_length_is_malformed() -> None:
+    with pytest.raises(InvalidArgumentError, match="expected 32 bytes, got 31"):
+        parse_unlock_key(format_unlock_key(FIRST[1:]))
