@@ -94,8 +94,9 @@ class KeyStore:
                 "swarm could not be unlocked: invalid key provided"
             ) from error
         self._take_key(key)
-        with suppress(CertificateError):  # `check` reports it
-            self._reencrypt(key)
+        if self._has_unencrypted_secret():  # else write nothing, because the disk may be full
+            with suppress(CertificateError):  # `check` reports it
+                self._reencrypt(key)
         self._unlock_key = parsed_key
 
     def lock_with(self, unlock_key: bytes) -> None:
@@ -159,6 +160,11 @@ class KeyStore:
 
     def _content(self, name: str) -> bytes:
         return read_derived(self.root / name, bytes) or b""
+
+    def _has_unencrypted_secret(self) -> bool:
+        intact = filter(self.read, (GOSSIP_SECRET, DATA_KEY))
+        is_encrypted = (_is_encrypted(self._content(name)) for name in intact)
+        return not (self.certificates.is_encrypted and all(is_encrypted))
 
     def _decode(self, content: bytes) -> bytes:
         return _decrypt(content, self._key) if _is_encrypted(content) else content

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
@@ -116,9 +117,13 @@ def test_store_without_a_certificate_is_locked_by_its_raft_key(keystore: KeyStor
 
 def test_unlocking_completes_an_interrupted_encryption(keystore: KeyStore) -> None:
     keystore.lock_with(FIRST)
-    (keystore.root / DATA_KEY).write_bytes(SECRETS[DATA_KEY])
-    KeyStore(keystore.root).open(format_unlock_key(FIRST))
-    assert SECRETS[DATA_KEY] not in (keystore.root / DATA_KEY).read_bytes()
+    for path, secret in (
+        (keystore.root / DATA_KEY, SECRETS[DATA_KEY]),
+        (keystore.certificates.key_path, MADE.credentials.key),
+    ):
+        path.write_bytes(secret)
+        KeyStore(keystore.root).open(format_unlock_key(FIRST))
+        assert secret not in path.read_bytes()
 
 
 def test_unchanged_unlock_key_needs_no_disk_space(keystore: KeyStore) -> None:
@@ -141,3 +146,16 @@ def test_discarded_keys_do_not_return_after_a_power_loss(
 def test_unlock_key_of_the_wrong_length_is_malformed() -> None:
     with pytest.raises(InvalidArgumentError, match="expected 32 bytes, got 31"):
         parse_unlock_key(format_unlock_key(FIRST[1:]))
+
+
+@pytest.mark.parametrize("final", [b"", FIRST], ids=["off", "on"])
+def test_store_is_unlocked_on_a_full_disk(keystore: KeyStore, final: bytes) -> None:
+    keystore.lock_with(FIRST)
+    restarted = KeyStore(keystore.root)
+    with patch("os.fsync", side_effect=OSError(errno.ENOSPC, "No space left on device")):
+        restarted.open(format_unlock_key(FIRST))
+        assert restarted.read(DATA_KEY) == SECRETS[DATA_KEY]
+        assert restarted.certificates.load_at_any_time()[0] == MADE.credentials
+    restarted.lock_with(final)
+    assert KeyStore(keystore.root).is_locked is bool(final)
+    check(keystore.root, final)
