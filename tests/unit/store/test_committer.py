@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from unittest.mock import AsyncMock
 
@@ -31,6 +32,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.store.committer import ATTEMPTS_MAX, FENCE, Decision
 from cluster.store.proposer import COMMAND_BYTES_MAX, Proposer
 from cluster.store.replica import Replica, read_outcome
+from cluster.store.request_batch import BATCH_BYTES_MAX
 from cluster.store.turns import TURN_S_MAX
 from tests.fakes.committer import committing, transact_alone
 from tests.fakes.consensus import LocalConsensus
@@ -483,3 +485,76 @@ async def test_request_that_replaces_the_cluster_object_is_not_undone_during_an_
     stored = managers.replica.snapshot().cluster
     assert stored is not None
     assert stored.join_tokens == changed.join_tokens
+
+
+@virtual
+async def test_uncontested_request_costs_one_commit() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer()) as committer:
+        await committer.transact(always(service("a")))
+        await asyncio.sleep(1.0)
+    assert len(managers.log) == 2
+
+
+@virtual
+async def test_request_that_is_canceled_before_its_retry_changes_nothing() -> None:
+    managers = Managers()
+    async with committing(managers.replica, managers.writer(delay_s=1.0)) as committer:
+        await asyncio.gather(
+            asyncio.wait_for(committer.transact(always(service("canceled"))), 0.5),
+            committer.transact(always(service("a"))),
+            managers.writer()([service("rival")]),
+            return_exceptions=True,
+        )
+    assert managers.names() == ["rival", "a"]
+
+
+@pytest.mark.parametrize(
+    ("doomed", "error", "committed"),
+    [("late", ConflictError, "early"), ("early", UnavailableError, "late")],
+)
+@virtual
+async def test_request_that_arrives_during_a_commit_has_its_own_outcome(
+    doomed: str, error: type[ClusterError], committed: str
+) -> None:
+    managers = Managers(level=2)
+
+    async def propose(changes: Sequence[c.Change]) -> int:
+        is_first = len(managers.log) == 1
+        await managers.writer()([bound("data")])
+        if service(doomed) in changes:
+            raise error("failed")
+        if is_first:
+            raise ConflictError("another write came first")
+        return await managers.writer()(changes)
+
+    async with committing(managers.replica, propose) as committer:
+
+        async def request(name: str, delay_s: float) -> None:
+            await asyncio.sleep(delay_s)
+            with suppress(UnavailableError):
+                await committer.transact(always(service(name)))
+
+        await asyncio.gather(request("early", 0), request("late", COMMIT_S / 2))
+    assert managers.names() == [committed]
+
+
+@virtual
+async def test_secret_is_created_and_relabeled_in_one_commit_during_an_upgrade() -> None:
+    changes = file("a", b"x"), c.RelabelFile(FileId("a"), "b", {}, 0.0)
+    assert await Managers(level=2).transact(always(*changes))
+
+
+@virtual
+async def test_request_that_exceeds_a_batch_is_committed_alone() -> None:
+    managers = Managers()
+    assert await managers.transact(always(file("large", bytes(BATCH_BYTES_MAX + 1))))
+
+
+@virtual
+async def test_control_loop_resumes_without_a_commit_once_a_manager_has_had_its_turn() -> None:
+    managers = Managers()
+    await managers.writer()([c.SetTurn(NODE, is_waiting=True)])
+    turn = managers.writer(delay_s=0.5)([c.SetTurn(NODE, is_waiting=False)])
+    await asyncio.gather(turn, managers.writer()([bound("data")]))
+    assert asyncio.get_running_loop().time() == pytest.approx(0.5 + 2 * COMMIT_S)
