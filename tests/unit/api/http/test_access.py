@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
+from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.http.access import (
     FINGERPRINT_HEADER,
     ROLE_HEADER,
@@ -84,3 +85,9 @@ async def test_lagging_manager_accepts_a_new_lock(
     monkeypatch.setattr(backend, "fresh_snapshot", AsyncMock(return_value=backend.snapshot()))
     monkeypatch.setattr(backend, "snapshot", Snapshot)
     await call(fenced(backend, route("POST")), {LOCK_HEADER: lock.id})
+
+
+async def test_worker_leaves_the_check_of_a_lock_to_the_manager(backend: MemoryBackend) -> None:
+    backend.set_membership(Membership(LocalState.ACTIVE, is_manager=False))
+    response = await call(fenced(backend, route("POST")), {LOCK_HEADER: "unknown here"})
+    assert response.status == 200

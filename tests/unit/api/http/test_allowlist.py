@@ -303,6 +303,7 @@ def test_error_is_redacted_according_to_its_reason(error: str, reason: str, expe
     tree = KeyTree(Err=ERROR, Cause=HEADLINE)
     shown = visible({"Err": error, "Cause": f"failed: {error}", "Reason": reason}, tree)
     assert shown == {"Err": expected, "Cause": f"failed: {expected}"}
+    assert visible({"Err": error, "reason": reason}, tree) == {"Err": expected}  # the dashboard
 
 
 def test_every_reason_is_summarized_or_shown_in_full() -> None:

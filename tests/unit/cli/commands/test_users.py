@@ -9,7 +9,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import AsyncGenerator
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -26,7 +26,9 @@ from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
 from cluster.api.server import make_app, serve
+from cluster.api.tcp_port import HANDSHAKE_S, HANDSHAKES_MAX
 from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
+from cluster.ca.tls import pinning_context
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, DaemonUnreachableError
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
@@ -37,6 +39,7 @@ from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task
 from cluster.stack.releases.history import list_releases
 from cluster.state.changes import PutCluster, PutNode, PutTask
+from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.cli.conftest import Shell
@@ -354,3 +357,45 @@ async def test_read_only_role_applies_on_another_node(site: Site) -> None:
 
     with pytest.raises(ApiError, match="must not have a body or upgrade"):
         await asyncio.to_thread(upgrade)
+
+
+async def test_oldest_connection_is_closed_at_the_limit_of_the_port(site: Site) -> None:
+    async with AsyncExitStack() as stack:
+        readers: list[asyncio.StreamReader] = []
+        for _ in range(HANDSHAKES_MAX + 1):
+            reader, writer = await asyncio.open_connection("127.0.0.1", site.port)
+            stack.callback(writer.close)
+            writer.write(b"\x16")  # the first byte of a handshake
+            readers.append(reader)
+        async with asyncio.timeout(HANDSHAKE_S - 1):
+            assert await readers[0].read() == b""
+        await site.get("ann", "/info")
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_port_closes_connections_until_the_first_user_exists(
+    tmp_path: Path, is_member: bool
+) -> None:
+    backend, port = Today(), free_port()
+    shell = Shell(tmp_path / "d.sock", backend)
+    async with serve(backend, shell.socket, api_listen=("127.0.0.1", port)):
+        if is_member:
+            await shell.run("swarm", "init")
+        with pytest.raises(ConnectionError):
+            await asyncio.open_connection("127.0.0.1", port, ssl=pinning_context())
+        await shell.run("version")
+
+
+async def test_user_loses_access_when_the_manager_loses_its_state(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def follow() -> None:
+        with site.client("ann").stream("/events") as events:
+            monkeypatch.setattr(site.backend, "snapshot", Snapshot)
+            events.read()
+
+    monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 0.01)
+    with pytest.raises(DaemonUnreachableError, match="the response is incomplete"):
+        await asyncio.to_thread(follow)
+    monkeypatch.undo()
+    await site.get("ann", "/info")
