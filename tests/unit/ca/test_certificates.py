@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from datetime import UTC, datetime
 from random import Random
 
 import pytest
@@ -14,10 +15,13 @@ from hypothesis import strategies as st
 
 from cluster.ca.certificates import (
     BACKDATE_S,
+    PEM_BYTES_MAX,
     PeerIdentity,
     canonical_pem_untrusted,
     certificate_digest_untrusted,
     check_time,
+    decrypt_key,
+    encrypt_key,
     is_key_of,
     issue,
     new_request,
@@ -170,3 +174,39 @@ def test_mutated_requests_raise_only_certificate_error(at: int, value: int, junk
             request_digest_untrusted(data)
         with contextlib.suppress(CertificateError):
             read_identity_untrusted(data)
+
+
+def test_oversized_input_is_not_parsed() -> None:
+    padding = b"\n" * PEM_BYTES_MAX
+    with pytest.raises(CertificateError, match="the certificate is too large"):
+        verify_untrusted(certificate() + padding, ROOT.certificate, NOW)
+    with pytest.raises(CertificateError, match="the CA bundle is too large"):
+        verify_untrusted(certificate(), ROOT.certificate + padding, NOW)
+    with pytest.raises(CertificateError, match="the certificate request is too large"):
+        request_digest_untrusted(REQUEST.csr + padding)
+
+
+@pytest.mark.parametrize("passphrase", [b"", b"wrong"])
+def test_encrypted_key_needs_its_passphrase(passphrase: bytes) -> None:
+    encrypted = encrypt_key(REQUEST.key, b"right")
+    assert decrypt_key(encrypted, b"right") == REQUEST.key
+    with pytest.raises(CertificateError, match="failed to parse or decrypt"):
+        decrypt_key(encrypted, passphrase)
+
+
+@pytest.mark.parametrize(
+    ("subject", "reason"),
+    [
+        (f"CN={NODE},OU=admins,O=c", "expected a node role"),
+        ("CN=../x,OU=hivewire-worker,O=c", "expected a node ID"),
+        (f"CN={NODE},OU=hivewire-worker,OU=hivewire-manager,O=c", "expected exactly one"),
+    ],
+)
+def test_subject_needs_one_role_and_a_node_id(subject: str, reason: str) -> None:
+    """A root that the operator has supplied may sign other certificates too."""
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(subject)
+    moment = datetime.fromtimestamp(NOW, UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, moment, moment)
+    der = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
+    with pytest.raises(CertificateError, match=reason):
+        read_identity_untrusted(der)

@@ -63,8 +63,11 @@ def test_round_trip(digest: bytes, secret: bytes) -> None:
         (TOKEN[:20] + "A" + TOKEN[21:], "CA digest may contain only digits and lowercase letters"),
         (TOKEN[:-1] + "!", "secret may contain only digits and lowercase letters"),
         ("SWMTKN-1-" + "z" * 50 + "-" + "0" * 25, "CA digest is out of range"),
+        ("SWMTKN", "truncated, 6 of 85 characters"),
+        (TOKEN[:-1] + "-", "expected the format SWMTKN-1-DIGEST-SECRET"),
+        ("SWMTKN-1-" + "0" * 49 + "-" + "0" * 26, "expected the format SWMTKN-1-DIGEST-SECRET"),
     ],
-    ids=range(11),  # the token is random, so it cannot be the test ID
+    ids=range(14),  # the token is random, so it cannot be the test ID
 )
 def test_malformed_token_error_names_the_reason(text: str, reason: str) -> None:
     with pytest.raises(InvalidArgumentError, match=reason) as caught:
