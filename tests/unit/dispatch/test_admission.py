@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from cluster.ca.authority import authority_of
 from cluster.ca.certificates import PeerIdentity, new_request, read_identity_untrusted
 from cluster.dispatch.admission import (
     INDEX_MAX,
@@ -24,9 +25,9 @@ from cluster.dispatch.admission import (
     new_node,
 )
 from cluster.dispatch.http_client import UnreachableError
-from cluster.dispatch.join import with_port
+from cluster.dispatch.join import join, with_port
 from cluster.dispatch.messages import Registration
-from cluster.dispatch.requests import JoinRequest
+from cluster.dispatch.requests import JoinRequest, JoinResponse, encode_body
 from cluster.model import protocol_level
 from cluster.model.errors import (
     ConflictError,
@@ -39,6 +40,7 @@ from cluster.model.ids import ClusterId, NetworkId, NodeId
 from cluster.model.network import Network, NetworkSpec
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.model.syntax.host_port import host_port
+from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision, Transact
@@ -50,6 +52,7 @@ from tests.unit.virtual_time import virtual
 NOW = 1_800_000_000.0
 _T = TypeVar("_T")
 JOIN = JoinRequest("token", b"", REGISTRATION)
+ADVERTISED = replace(REGISTRATION, address="192.0.2.1", data_address="198.51.100.1")
 
 
 def snapshot_with(indexes: Sequence[int]) -> Snapshot:
@@ -349,3 +352,73 @@ async def test_join_is_rejected_from_a_host_that_uses_the_gateway_pool(tmp_path:
     request = JoinRequest(cluster.join_tokens.worker, new_request().csr, registration)
     with pytest.raises(FailedPreconditionError, match="gateway address pool"):
         await rivalry.admission.join(request, "192.0.2.9")
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        replace(ADVERTISED, description=NodeDescription("renamed")),
+        replace(ADVERTISED, address="192.0.2.2"),
+        replace(ADVERTISED, data_address="192.0.2.2"),
+        replace(ADVERTISED, gossip_port=17946),
+    ],
+)
+def test_each_part_of_a_registration_is_stored(changed: Registration) -> None:
+    node = admit(Snapshot(), replace(JOIN, registration=ADVERTISED))
+    change = describe_change(node, changed, "192.0.2.9")
+    assert change is not None
+    stored = apply(Snapshot(nodes={node.id: node}), [change], 1).nodes[node.id]
+    assert (stored.description, stored.gossip_port) == (changed.description, changed.gossip_port)
+    assert (stored.address, stored.data_address) == (changed.address, changed.data_address)
+
+
+def test_rootless_node_joins_although_other_networks_are_not_encrypted() -> None:
+    network = Network(NetworkId("w"), NetworkSpec("web"))
+    check_ingress(Snapshot(networks={network.id: network}), set())
+
+
+def response_of(world: World, csr: bytes) -> JoinResponse:
+    node, authority = NodeId("n" * 25), authority_of(world.cluster)
+    certificate = authority.issue_untrusted(csr, node=node, role=Role.WORKER, now=NOW)
+    ca = world.cluster.ca_certificate
+    return JoinResponse(node, Role.WORKER, world.cluster.id, certificate, ca, "192.0.2.9", (), 4789)
+
+
+@pytest.mark.parametrize("wrong", ["CA", "key", "node", "role", "cluster", "certificate"])
+async def test_joining_node_rejects_a_certificate_that_is_not_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wrong: str
+) -> None:
+    world, request = World(tmp_path, lambda: NOW), new_request()
+    right = response_of(world, request.csr)
+    response = {
+        "CA": response_of(World(tmp_path, lambda: NOW), request.csr),
+        "key": response_of(world, new_request().csr),
+        "node": replace(right, node=NodeId("o" * 25)),
+        "role": replace(right, role=Role.MANAGER),
+        "cluster": replace(right, cluster=ClusterId("o" * 25)),
+        "certificate": replace(right, certificate=b"junk"),
+    }[wrong]
+    replies = [right.ca, encode_body(response)]
+    monkeypatch.setattr("cluster.dispatch.join.call", AsyncMock(side_effect=replies))
+    token = world.cluster.join_tokens.worker
+    with pytest.raises(InvalidArgumentError, match=r"certificate issued by .*192\.0\.2\.1"):
+        await join(["192.0.2.1"], token, request, REGISTRATION, clock=world.clock)
+
+
+@pytest.mark.parametrize("has_ca", [False, True])
+async def test_join_continues_after_a_server_that_is_no_manager(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_ca: bool
+) -> None:
+    world, request = World(tmp_path, lambda: NOW), new_request()
+    right = response_of(world, request.csr)
+    replies = [*[right.ca] * has_ca, b"<html>", right.ca, encode_body(right)]
+    monkeypatch.setattr("cluster.dispatch.join.call", AsyncMock(side_effect=replies))
+    token = world.cluster.join_tokens.worker
+    joined = await join(["web", "manager"], token, request, REGISTRATION, clock=world.clock)
+    assert joined.response == right
+
+
+async def test_join_needs_an_address(tmp_path: Path) -> None:
+    world = World(tmp_path, lambda: NOW)
+    with pytest.raises(UnavailableError, match="no manager address was given"):
+        await join_with(world, [], world.cluster.join_tokens.worker)

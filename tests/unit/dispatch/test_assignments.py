@@ -34,6 +34,7 @@ from cluster.model.container import FileReference
 from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, Meta, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.local_image import ImageCopies
 from cluster.model.node import Availability, Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import (
@@ -409,3 +410,13 @@ def test_drained_and_excluded_nodes_do_not_terminate_tls() -> None:
     info = cluster_info(Snapshot(cluster=cluster, nodes={it.id: it for it in nodes}))
     assert [it.terminates_tls for it in info.nodes] == [True, False, False]
     assert [it.is_tls_excluded for it in info.nodes] == [False, False, True]
+
+
+def test_local_image_is_assigned_only_to_the_nodes_that_keep_it() -> None:
+    before = view_of(Snapshot())
+    copies = {"sha256:1": ImageCopies("web@sha256:1", assigned=(N1,))}
+    view = view_of(replace(before.snapshot, image_copies=copies), before)
+    assert assignment_of(view, N1, Issuer()).images == {"sha256:1": "web@sha256:1"}
+    assert not assignment_of(view, N2, Issuer()).images
+    assert list(affected_nodes(view, before)) == [N1]
+    assert list(affected_nodes(view_of(before.snapshot, view), view)) == [N1]

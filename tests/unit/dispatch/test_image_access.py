@@ -63,3 +63,15 @@ async def test_slow_receiver_gets_the_end_of_a_blob(
         async with client.read_blob([manager.at], manager.node, IMAGE, OTHER) as chunks:
             await asyncio.sleep(0.2)
             assert sum([len(it) async for it in chunks]) == len(OTHER) * manager.blob_repeats
+
+
+async def test_restarted_manager_serves_no_image_from_its_outdated_state(tmp_path: Path) -> None:
+    world = World(tmp_path, lambda: datetime.now(UTC).timestamp())
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as client:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(SetImageCopies(IMAGE, ImageCopies(f"web@{IMAGE}", (worker.node,))))
+        manager.has_caught_up = False
+        manager.committed_elsewhere = (SetImageCopies(IMAGE, ImageCopies(f"web@{IMAGE}")),)
+        with pytest.raises(ForbiddenError, match="not assigned"):
+            await read(client, manager, IMAGE)

@@ -10,10 +10,11 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from aiohttp import WSMsgType
+from aiohttp.test_utils import make_mocked_request
 
 from cluster.aio import request_shares
 from cluster.ca.certificates import new_request, read_identity_untrusted
@@ -28,10 +29,11 @@ from cluster.control.standalone.containers import (
 )
 from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
+from cluster.dispatch.handlers import remote_address
 from cluster.dispatch.http_client import call, http_session
 from cluster.dispatch.join import join
 from cluster.dispatch.messages import Challenge
-from cluster.dispatch.requests import CA_PATH, SESSION_PATH, original_of
+from cluster.dispatch.requests import CA_PATH, JOIN_PATH, SESSION_PATH, original_of
 from cluster.dispatch.sessions import write_budget
 from cluster.dispatch.sessions.server import SessionServer
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
@@ -546,14 +548,45 @@ async def test_node_of_a_release_without_a_level_is_rejected(world: World) -> No
                 await call(http, manager.address, path, context=pinning_context())
 
 
-async def test_socket_mount_on_another_node_grants_no_api_access(world: World) -> None:
+async def test_socket_mount_grants_no_api_access_on_another_node_or_after_its_task(
+    world: World,
+) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     spec = TaskSpec("host", mounts=(Mount(MountKind.BIND, "/s", ENGINE_SOCKETS[0]),))
+    task = Task(TaskId("t"), ServiceId("s"), "proxy", spec, node=worker.node)
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
-        await world.propose(
-            PutTask(Task(TaskId("t"), ServiceId("s"), "proxy", spec, node=manager.node))
-        )
-        with pytest.raises(ForbiddenError, match="engine's socket"):
-            async with peers.reading([manager.at], "/services"):
-                pass
+        for other in (
+            replace(task, node=manager.node),
+            replace(task, desired_state=TaskState.SHUTDOWN),
+            replace(task, status=TaskStatus(TaskState.FAILED)),
+            replace(task, spec=TaskSpec("host")),
+        ):
+            await world.propose(PutTask(other))
+            with pytest.raises(ForbiddenError, match="engine's socket"):
+                async with peers.reading([manager.at], "/services"):
+                    pass
+            await world.propose(DeleteTask(task.id))
+
+
+async def test_challenge_of_a_removed_node_returns_no_state(world: World) -> None:
+    removed = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, removed.peers() as peers:
+        replies = await peers.challenge([manager.at], Challenge(removed.node, bytes(32)))
+    assert replies[manager.node].state is NodeState.UNKNOWN
+
+
+async def test_body_of_unknown_length_is_rejected(world: World) -> None:
+    async with running(Manager(world)) as manager, http_session() as http:
+        url = f"https://{manager.address}{JOIN_PATH}"
+        async with http.post(url, data=b"x", chunked=True, ssl=pinning_context()) as response:
+            assert b"expected a Content-Length" in await response.read()
+
+
+@pytest.mark.parametrize(
+    ("peer", "address"),
+    [(("::ffff:192.0.2.1", 9), "192.0.2.1"), (("fe80::1%eth0", 9), "fe80::1"), (None, "")],
+)
+def test_source_address_is_that_which_the_node_would_advertise(peer: object, address: str) -> None:
+    transport = Mock(get_extra_info={"peername": peer}.get)
+    assert remote_address(make_mocked_request("GET", "/", transport=transport)) == address
