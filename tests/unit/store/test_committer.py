@@ -21,6 +21,7 @@ from cluster.model.errors import (
 from cluster.model.https.settings import Https
 from cluster.model.ids import ClusterId, FileId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.protocol_level import LEVEL, NewerStateError
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task
@@ -558,3 +559,9 @@ async def test_control_loop_resumes_without_a_commit_once_a_manager_has_had_its_
     turn = managers.writer(delay_s=0.5)([c.SetTurn(NODE, is_waiting=False)])
     await asyncio.gather(turn, managers.writer()([bound("data")]))
     assert asyncio.get_running_loop().time() == pytest.approx(0.5 + 2 * COMMIT_S)
+
+
+def test_replica_stops_at_a_protocol_level_that_its_release_does_not_know() -> None:
+    upgrade = c.DescribeNode(NODE, node(1, LEVEL + 1).description, "", 0, "", "")
+    with pytest.raises(NewerStateError):
+        Managers().replica.apply(2, encode_changes([upgrade]))

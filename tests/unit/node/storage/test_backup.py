@@ -301,3 +301,10 @@ def test_cluster_is_not_forced_from_a_damaged_log(tmp_path: Path) -> None:
     with pytest.raises(FailedPreconditionError, match=r"raft/log is damaged.*try another manager"):
         force_new_cluster(keystore, RECORD, 1.7e9)
     assert state_file.load(tmp_path) is None
+
+
+def test_cluster_can_be_forced_before_its_first_objects_are_committed(tmp_path: Path) -> None:
+    keystore = KeyStore(tmp_path)
+    restore(keystore, RECORD, replace(BACKUP, state=encode_snapshot(Snapshot())), 1.7e9)
+    force_new_cluster(keystore, RECORD, 1.7e9)
+    assert stored_state(keystore).cluster is None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -77,3 +78,9 @@ def test_former_manager_keeps_nothing_of_the_cluster_state(tmp_path: Path) -> No
     bootstrap.data_key(KeyStore(tmp_path))
     bootstrap.delete_manager_state(tmp_path)
     assert not list(tmp_path.iterdir())
+
+
+def test_existing_manager_gets_its_key_without_a_write(tmp_path: Path) -> None:
+    key = bootstrap.data_key(KeyStore(tmp_path))
+    with patch("os.fsync", side_effect=OSError("disk full")):
+        assert bootstrap.data_key(KeyStore(tmp_path)) == key

@@ -196,3 +196,9 @@ def test_data_root_that_lost_its_version_is_recognized_by_its_other_files(tmp_pa
     write(tmp_path, "node.json", json_file(FORMAT))
     write(tmp_path, "certificates/node.key")
     check(tmp_path)
+
+
+def test_damaged_version_file_still_marks_a_directory_as_current(tmp_path: Path) -> None:
+    write(tmp_path, "version.json")
+    write(tmp_path, "volumes.json", b"{}")
+    check(tmp_path)

@@ -10,10 +10,12 @@ from unittest.mock import patch
 import pytest
 
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key, parse_unlock_key
+from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import InvalidArgumentError
 from cluster.node.storage import keystore as keystore_module
 from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, LOCK_FILE, KeyStore
 from tests.unit.node.founded import MADE
+from tests.unit.node.storage.sample_record import RECORD
 from tests.unit.power_loss import SyncedFiles
 
 FIRST, SECOND = bytes(range(KEY_BYTES)), bytes(KEY_BYTES)
@@ -159,3 +161,29 @@ def test_store_is_unlocked_on_a_full_disk(keystore: KeyStore, final: bytes) -> N
     restarted.lock_with(final)
     assert KeyStore(keystore.root).is_locked is bool(final)
     check(keystore.root, final)
+
+
+def test_store_stays_locked_until_its_last_key_is_decrypted(keystore: KeyStore) -> None:
+    keystore.lock_with(FIRST)
+    for name, secret in SECRETS.items():
+        (keystore.root / name).write_bytes(secret)
+    assert KeyStore(keystore.root).is_locked
+
+
+def test_gossip_secret_that_could_not_be_decrypted_does_not_lock_the_node(
+    keystore: KeyStore,
+) -> None:
+    keystore.lock_with(FIRST)
+    path = keystore.root / GOSSIP_SECRET
+    path.write_bytes(path.read_bytes()[:-1])
+    keystore.lock_with(b"")
+    assert not KeyStore(keystore.root).is_locked
+
+
+def test_damaged_lock_is_named_although_only_the_raft_key_needs_it(keystore: KeyStore) -> None:
+    keystore.lock_with(FIRST)
+    keystore.certificates.key_path.write_bytes(MADE.credentials.key)
+    lock = keystore.root / LOCK_FILE
+    lock.write_bytes(b"X" + lock.read_bytes()[1:])
+    with pytest.raises(DamagedFileError, match="lock is damaged"):
+        KeyStore(keystore.root).check(RECORD)
