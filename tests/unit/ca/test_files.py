@@ -10,6 +10,7 @@ import pytest
 from cluster.ca.certificates import issue, new_request, new_root_ca
 from cluster.ca.errors import CertificateError, CertificateExpiredError
 from cluster.ca.files import CertificateDirectory, Credentials
+from cluster.linux.damage import DamagedFileError
 from cluster.model.cluster import RootCa
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
@@ -55,6 +56,9 @@ def test_save_and_load(directory: CertificateDirectory) -> None:
 
 def test_files_are_accessible_only_to_the_owner(directory: CertificateDirectory) -> None:
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
+    directory.path.chmod(0o755)
+    directory.save(NEW)
+    assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
     names = sorted(p.name for p in directory.path.iterdir())
     assert names == ["ca.crt", "node.crt", "node.key"]
     for path in directory.path.iterdir():
@@ -69,6 +73,7 @@ def test_old_pair_is_loaded_after_crash_before_commit(
     (directory.path / "node.crt.next").write_bytes(NEW.certificate)
     (directory.path / "node.key.next").write_bytes(NEW.key[:40])
     assert directory.load(NOW)[0] == OLD
+    assert len(list(directory.path.iterdir())) == 3
     (directory.path / "node.key.next").write_bytes(NEW.key)
     assert directory.load(NOW)[0] == OLD
     assert len(list(directory.path.iterdir())) == 3
@@ -132,3 +137,20 @@ def test_key_is_replaced_only_when_its_certificate_would_survive_power_loss(
     assert staged == [NEW.certificate]
     assert synced.content(directory.certificate_path) == NEW.certificate
     assert synced.content(directory.key_path) == NEW.key
+
+
+def test_crash_between_the_renames_is_not_damage(directory: CertificateDirectory) -> None:
+    (directory.path / "node.crt.next").write_bytes(NEW.certificate)
+    directory.key_path.write_bytes(NEW.key)
+    assert directory.check().node == NODE
+
+
+@pytest.mark.parametrize(
+    "roots",
+    [new_root_ca(NOW).certificate, ROOT.certificate + ROOT.certificate[:100]],
+    ids=["another root", "truncated second root"],
+)
+def test_unusable_roots_are_damage(directory: CertificateDirectory, roots: bytes) -> None:
+    directory.ca_path.write_bytes(roots)
+    with pytest.raises(DamagedFileError, match=r"ca\.crt is damaged"):
+        directory.check()

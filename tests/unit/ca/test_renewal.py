@@ -149,3 +149,37 @@ async def test_certificate_of_another_node_is_not_saved(tmp_path: Path) -> None:
             )
 
     assert directory.load(NOW)[1].node == NODE
+
+
+@virtual
+async def test_certificate_is_renewed_at_once_for_a_new_root(tmp_path: Path) -> None:
+    root, directory, first = new_root_ca(NOW), CertificateDirectory(tmp_path), new_request()
+    changed, is_current, renewed_at = asyncio.Event(), True, list[float]()
+
+    async def renew(csr: bytes) -> bytes:
+        nonlocal is_current
+        is_current = True
+        return issue(
+            root, csr, node=NODE, role=Role.WORKER, cluster=CLUSTER, now=NOW, validity_s=LIFETIME_S
+        )
+
+    directory.save(Credentials(root.certificate, await renew(first.csr), first.key))
+    async with asyncio.TaskGroup() as group:
+        loop = group.create_task(
+            keep_renewed(
+                directory,
+                desired_role=lambda: Role.WORKER,
+                is_issuer_current=lambda: is_current,
+                changed=changed,
+                renew=renew,
+                on_renewed=lambda _: renewed_at.append(asyncio.get_running_loop().time()),
+                clock=lambda: NOW,
+                rng=Random(1),
+            )
+        )
+        await asyncio.sleep(1)
+        is_current = False
+        changed.set()
+        await asyncio.sleep(60)
+        loop.cancel()
+    assert renewed_at == [1]

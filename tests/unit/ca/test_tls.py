@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -16,10 +18,15 @@ from cluster.ca.certificates import issue, issue_for_api, new_request, new_root_
 from cluster.ca.files import CertificateDirectory, Credentials
 from cluster.ca.rotation import next_root
 from cluster.ca.tls import (
+    ALPN_GOSSIP,
+    ALPN_HTTP,
+    ALPN_RAFT,
     PeerRejectedError,
     TlsContexts,
+    identity_of,
     joining_context,
     node_of_untrusted,
+    selected_protocol,
     tls_contexts,
 )
 from cluster.ca.users import server_context
@@ -158,3 +165,29 @@ def test_api_certificate_omits_names_that_it_cannot_hold(tmp_path: Path) -> None
     server = server_context(ROOT, ["", "bücher", "192.0.2.1", "m1"], NOW)
     seen = connect(client, server, "m1").getpeercert() or {}
     assert seen["subjectAltName"] == (("IP Address", "192.0.2.1"), ("DNS", "m1"))
+
+
+def test_each_client_announces_its_protocol(tmp_path: Path) -> None:
+    node = manager_of(ROOT, tmp_path)
+    for client, server, protocol in (
+        (node.raft, node.server, ALPN_RAFT),
+        (node.http, node.server, ALPN_HTTP),
+        (node.gossip_client, node.gossip_server, ALPN_GOSSIP),
+        (node.gossip_client, node.server, None),
+    ):
+        transport = asyncio.BaseTransport({"ssl_object": connect(client, server)})
+        assert selected_protocol(transport) == protocol
+
+
+def test_connection_without_tls_has_no_identity_and_no_protocol() -> None:
+    plain = Mock(is_closing=lambda: False, get_extra_info=lambda _: None)
+    assert identity_of(None, cluster=CLUSTER, now=NOW) is None
+    assert identity_of(plain, cluster=CLUSTER, now=NOW) is None
+    assert selected_protocol(plain) is None
+
+
+def test_user_certificate_has_no_empty_list_of_names() -> None:
+    """RFC 5280 forbids that in section 4.2.1.6."""
+    pem = issue_for_api(ROOT, new_request().csr, name="ann", now=NOW, validity_s=LIFETIME_S)
+    extensions = x509.load_pem_x509_certificate(pem).extensions
+    assert x509.SubjectAlternativeName.oid not in [it.oid for it in extensions]

@@ -74,6 +74,8 @@ def test_malformed_token_error_names_the_reason(text: str, reason: str) -> None:
         parse_token_untrusted(text)
     assert str(caught.value).startswith("invalid join token: ")
     assert TOKEN[-25:-2] not in str(caught.value)
+    with pytest.raises(InvalidArgumentError, match=reason):
+        AUTHORITY.role_of_token_untrusted(text)
 
 
 @given(st.text(max_size=100))

@@ -145,9 +145,10 @@ def test_discarded_keys_do_not_return_after_a_power_loss(
     assert not [it for it in files if synced.exists(it)]
 
 
-def test_unlock_key_of_the_wrong_length_is_malformed() -> None:
-    with pytest.raises(InvalidArgumentError, match="expected 32 bytes, got 31"):
-        parse_unlock_key(format_unlock_key(FIRST[1:]))
+@pytest.mark.parametrize("key", ["", "SWMKEY-1-?", "SWMKEY-1-ü", format_unlock_key(FIRST[1:])])
+def test_malformed_unlock_key_is_rejected(key: str) -> None:
+    with pytest.raises(InvalidArgumentError, match="invalid unlock key: expected"):
+        parse_unlock_key(key)
 
 
 @pytest.mark.parametrize("final", [b"", FIRST], ids=["off", "on"])
