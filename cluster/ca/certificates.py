@@ -284,7 +284,6 @@ def check_root_untrusted(root: RootCa, now: float) -> None:
             yet, expires within an hour, or does not match the key.
     """
     parsed = _load_untrusted(root.certificate)
-    _ec_public_key(parsed)
     if not is_key_of(root.key, root.certificate):
         raise CertificateError("the private key does not match the certificate")
     try:
