@@ -19,7 +19,12 @@ from cluster.api.http.access import (
 )
 from cluster.api.http.fencing import fenced
 from cluster.api.http.routes import Route
-from cluster.model.errors import AgentStoppedError, FailedPreconditionError, ForbiddenError
+from cluster.model.errors import (
+    AgentStoppedError,
+    FailedPreconditionError,
+    ForbiddenError,
+    UnavailableError,
+)
 from cluster.model.ids import FileId
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.stack.release import LOCK_HEADER, LOCK_LABEL
@@ -91,3 +96,13 @@ async def test_worker_leaves_the_check_of_a_lock_to_the_manager(backend: MemoryB
     backend.set_membership(Membership(LocalState.ACTIVE, is_manager=False))
     response = await call(fenced(backend, route("POST")), {LOCK_HEADER: "unknown here"})
     assert response.status == 200
+
+
+@pytest.mark.usefixtures("api")
+async def test_known_lock_costs_no_raft_read(
+    backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = SecretOrConfig(FileId("lock"), FileKind.CONFIG, "lock", b"x", labels={LOCK_LABEL: "s"})
+    await backend.commit([PutFile(lock)])
+    monkeypatch.setattr(backend, "fresh_snapshot", AsyncMock(side_effect=UnavailableError("")))
+    await call(fenced(backend, route("POST")), {LOCK_HEADER: lock.id})

@@ -26,7 +26,7 @@ from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
 from cluster.api.server import make_app, serve
-from cluster.api.tcp_port import HANDSHAKE_S, HANDSHAKES_MAX
+from cluster.api.tcp_port import CONNECTIONS_MAX, HANDSHAKE_S, HANDSHAKES_MAX
 from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.ca.tls import pinning_context
 from cluster.client.api import Client
@@ -399,3 +399,17 @@ async def test_user_loses_access_when_the_manager_loses_its_state(
         await asyncio.to_thread(follow)
     monkeypatch.undo()
     await site.get("ann", "/info")
+
+
+async def test_stream_outlasts_revocation_checks_and_many_short_connections(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def follow() -> bytes:
+        with site.client("ann").stream("/events") as events:
+            for _ in range(CONNECTIONS_MAX):
+                site.client("ann").get("/version")
+            site.client("ann").post("/configs/create", body={"Name": "last", "Data": "eA=="})
+            return events.readline()
+
+    monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 0.01)
+    assert b'"last"' in await asyncio.to_thread(follow)
