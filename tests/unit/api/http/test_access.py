@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from cluster.api.backend.node_context import LocalState, Membership
+from cluster.api.backend.starting import START_WAIT_S
 from cluster.api.http.access import (
     FINGERPRINT_HEADER,
     ROLE_HEADER,
@@ -32,6 +34,7 @@ from cluster.state.changes import PutFile
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import FENCE
 from tests.fakes.backend import MemoryBackend
+from tests.unit.virtual_time import virtual
 
 
 async def call(route: Route, headers: dict[str, str]) -> web.StreamResponse:
@@ -106,3 +109,20 @@ async def test_known_lock_costs_no_raft_read(
     await backend.commit([PutFile(lock)])
     monkeypatch.setattr(backend, "fresh_snapshot", AsyncMock(side_effect=UnavailableError("")))
     await call(fenced(backend, route("POST")), {LOCK_HEADER: lock.id})
+
+
+@pytest.mark.parametrize(("path", "waits"), [("/containers/json", True), ("/_ping", False)])
+@virtual
+async def test_only_monitoring_is_answered_while_the_node_starts(path: str, waits: bool) -> None:
+    backend = Mock(membership=lambda: Membership(LocalState.PENDING, is_starting=True))
+    await call(delayed(backend, route("GET", path)), {})
+    assert asyncio.get_running_loop().time() == pytest.approx(START_WAIT_S if waits else 0)
+
+
+@virtual
+async def test_repeated_request_waits_for_the_next_agent() -> None:
+    loop, backend = asyncio.get_running_loop(), Mock()
+    handler = AsyncMock(side_effect=[AgentStoppedError("stopped"), web.Response()])
+    backend.membership = lambda: Membership(is_starting=handler.called and loop.time() < 1)
+    await call(delayed(backend, Route("POST", "/containers/x/stop", handler)), {})
+    assert loop.time() >= 1
