@@ -40,11 +40,13 @@ from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import (
     Endpoint,
     EndpointMode,
+    NetworkAttachmentSpec,
     PortSpec,
     Service,
     ServiceSpec,
     TaskSpec,
 )
+from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
@@ -420,3 +422,25 @@ def test_local_image_is_assigned_only_to_the_nodes_that_keep_it() -> None:
     assert not assignment_of(view, N2, Issuer()).images
     assert list(affected_nodes(view, before)) == [N1]
     assert list(affected_nodes(view_of(before.snapshot, view), view)) == [N1]
+
+
+def test_only_a_container_needs_a_network_in_which_it_has_no_address() -> None:
+    spec = replace(SPEC, networks=(NetworkAttachmentSpec(NetworkId("w1")),))
+    for service, networks in (("t1", ["w1"]), ("s1", [])):
+        stopped = task(1, service=service, spec=spec, attachments=())
+        assert (
+            list(assignment_of(view_of(snapshot_of([stopped])), N1, Issuer()).networks) == networks
+        )
+
+
+def test_guest_brings_its_ports_and_the_key_of_its_tunnel_only_to_its_node() -> None:
+    ports = (PortSpec("tcp", 80, 8080),)
+    tunnel = task(1, service="t1", guest=GuestSpec(GuestKind.WIREGUARD, ports=ports), allocation=9)
+    snapshot = allocating([tunnel, task(2, N2, service="t2", allocation=9)])
+    assert snapshot.cluster is not None
+    view = view_of(replace(snapshot, cluster=replace(snapshot.cluster, guest_key=b"k" * 32)))
+    own, other = (assignment_of(view, node, Issuer()) for node in (N1, N2))
+    assert [it.endpoint for it in own.services.values()] == [Endpoint(ports, allocation=9)]
+    assert [it.endpoint for it in other.services.values()] == [Endpoint()]
+    assert (list(own.files), list(other.files)) == ([tunnel.id], [])
+    assert not other.allocations, "the node is not a member"
