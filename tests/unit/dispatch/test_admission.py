@@ -23,12 +23,14 @@ from cluster.dispatch.admission import (
     check_networks,
     describe_change,
     new_node,
+    storable_description,
 )
 from cluster.dispatch.http_client import UnreachableError
-from cluster.dispatch.join import join, with_port
+from cluster.dispatch.join import BACKOFFS_S, join, with_port
 from cluster.dispatch.messages import Registration
 from cluster.dispatch.requests import JoinRequest, JoinResponse, encode_body
 from cluster.model import protocol_level
+from cluster.model.cluster import FloatingAddress
 from cluster.model.errors import (
     ConflictError,
     FailedPreconditionError,
@@ -42,6 +44,7 @@ from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.model.syntax.host_port import host_port
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
+from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision, Transact
 from tests.fakes.committer import committing, transact_alone
@@ -52,6 +55,7 @@ from tests.unit.virtual_time import virtual
 NOW = 1_800_000_000.0
 _T = TypeVar("_T")
 JOIN = JoinRequest("token", b"", REGISTRATION)
+ROOTLESS = NodeDescription("h", features=frozenset())
 ADVERTISED = replace(REGISTRATION, address="192.0.2.1", data_address="198.51.100.1")
 
 
@@ -222,9 +226,12 @@ async def test_join_is_retried_only_if_the_manager_is_slow(
 
     monkeypatch.setattr("cluster.dispatch.join._join_at", fail)
     world = World(tmp_path, lambda: NOW)
-    with pytest.raises(UnavailableError, match=r"^failed$"):
+    with pytest.raises(UnavailableError, match=r"^failed$") as raised:
         await join_with(world, ["192.0.2.1"], world.cluster.join_tokens.worker)
     assert len(attempts) == expected
+    assert raised.type is error
+    paused_s = asyncio.get_running_loop().time() - expected * duration_s
+    assert sum(BACKOFFS_S[:expected]) / 2 <= paused_s <= sum(BACKOFFS_S[:expected])
 
 
 async def test_join_fails_after_too_many_conflicts(tmp_path: Path) -> None:
@@ -274,6 +281,8 @@ async def test_manager_without_state_is_unavailable(tmp_path: Path) -> None:
     )
     with pytest.raises(UnavailableError, match="has not caught up"):
         await admission.join(JOIN, "")
+    with pytest.raises(UnavailableError, match="has not caught up"):
+        admission.member(PeerIdentity(NodeId("n1"), Role.WORKER, ClusterId("c"), 0, 0))
 
 
 async def test_repeated_join_cannot_change_the_role(tmp_path: Path) -> None:
@@ -422,3 +431,42 @@ async def test_join_needs_an_address(tmp_path: Path) -> None:
     world = World(tmp_path, lambda: NOW)
     with pytest.raises(UnavailableError, match="no manager address was given"):
         await join_with(world, [], world.cluster.join_tokens.worker)
+
+
+@pytest.mark.parametrize(
+    ("registration", "seen_address", "error"),
+    [
+        (REGISTRATION, "192.0.2.100", "floating address"),
+        (replace(REGISTRATION, address="192.0.2.100"), "192.0.2.9", "floating address"),
+        (REGISTRATION, "2001:db8::9", "cluster use IPv4"),
+        (Registration(ROOTLESS), "192.0.2.9", "only encrypted networks"),
+    ],
+)
+async def test_incompatible_node_does_not_join(
+    tmp_path: Path, registration: Registration, seen_address: str, error: str
+) -> None:
+    rivalry = Rivalry(tmp_path, defeats=0)
+    cluster = replace(rivalry.world.cluster, floating_addresses=(FloatingAddress("192.0.2.100"),))
+    ingress = Network(NetworkId("i"), NetworkSpec("ingress", ingress=True))
+    rivalry.world.replica.restore(
+        encode_snapshot(Snapshot(cluster=cluster, networks={ingress.id: ingress}))
+    )
+    request = JoinRequest(cluster.join_tokens.worker, new_request().csr, registration)
+    with pytest.raises(FailedPreconditionError, match=error):
+        await rivalry.admission.join(request, seen_address)
+
+
+def test_ipv4_node_may_be_rootless_and_link_local() -> None:
+    check_addresses(snapshot_with([1]), Registration(ROOTLESS), "169.254.0.2")
+
+
+@pytest.mark.parametrize(
+    ("seen_address", "is_verified", "stored"),
+    [("203.0.113.1", True, ""), ("203.0.113.2", False, "203.0.113.2")],
+)
+def test_node_behind_nat_is_believed_only_at_the_address_that_it_advertises(
+    seen_address: str, is_verified: bool, stored: str
+) -> None:
+    sent = Registration(ROOTLESS, "203.0.113.1", gossip_port=17946)
+    description = storable_description(sent, seen_address, protocol_level.LEVEL)
+    assert (description.has_verified_gossip_port, description.seen_address) == (is_verified, stored)

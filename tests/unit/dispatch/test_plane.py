@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock, patch
 
@@ -27,6 +28,8 @@ from cluster.control.standalone.containers import (
     RunContainer,
     StartContainer,
 )
+from cluster.control.standalone.guests import decide
+from cluster.control.volumes.removal import VolumeRemoval
 from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
 from cluster.dispatch.handlers import remote_address
@@ -39,17 +42,30 @@ from cluster.dispatch.sessions.server import SessionServer
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
     ClusterError,
+    ConflictError,
     ForbiddenError,
     InvalidArgumentError,
     NotFoundError,
     UnavailableError,
 )
 from cluster.model.ids import NodeId, ServiceId, TaskId
+from cluster.model.local_image import ImageCopies
 from cluster.model.node import NodeState, Role
-from cluster.model.service import TaskSpec
+from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, PortRequest
 from cluster.model.task import Task, TaskState, TaskStatus
-from cluster.state.changes import Change, DeleteNode, DeleteTask, PutNode, PutTask, SetNodeState
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import (
+    Change,
+    DeleteNode,
+    DeleteTask,
+    PutNode,
+    PutService,
+    PutTask,
+    PutVolumeBinding,
+    SetImageCopies,
+    SetNodeState,
+)
 from tests.unit.dispatch.control_plane import (
     REGISTRATION,
     Certified,
@@ -590,3 +606,71 @@ async def test_body_of_unknown_length_is_rejected(world: World) -> None:
 def test_source_address_is_that_which_the_node_would_advertise(peer: object, address: str) -> None:
     transport = Mock(get_extra_info={"peername": peer}.get)
     assert remote_address(make_mocked_request("GET", "/", transport=transport)) == address
+
+
+async def test_stale_manager_does_not_permit_the_removal_of_a_bound_volume(world: World) -> None:
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        manager.committed_elsewhere = (
+            PutService(Service(ServiceId("s"), ServiceSpec("db", TaskSpec("db")))),
+            PutVolumeBinding(VolumeBinding("data", "db", 1, worker.node, "w1")),
+        )
+        with pytest.raises(ConflictError, match="holds the data of service db"):
+            await peers.request_removal([manager.at], VolumeRemoval("data"))
+
+
+async def test_stale_manager_finds_a_container_that_another_one_has_created(world: World) -> None:
+    worker, creation = world.certify(Role.WORKER), container_request(1)
+    async with running(Manager(world)) as manager, worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        changes = decide(world.snapshot(), worker.node, creation, world.clock())
+        manager.committed_elsewhere = tuple(changes)
+        await peers.change_container([manager.at], RemoveContainer(creation.id))
+    assert world.snapshot().tasks[creation.id].desired_state is TaskState.REMOVE
+
+
+async def test_requests_for_volumes_and_images_are_rate_limited(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_budget, "BURST_BYTES", write_budget.WRITE_BYTES_MIN)
+    monkeypatch.setattr(write_budget, "BYTES_PER_S", 1)
+    worker, image = world.certify(Role.WORKER), f"sha256:{'1' * 64}"
+    async with running(Manager(world)) as manager, worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(SetImageCopies(image, ImageCopies(f"web@{image}", (worker.node,))))
+        for request in (
+            partial(peers.request_removal, [manager.at], VolumeRemoval("data")),
+            partial(peers.image_sources, [manager.at], image),
+        ):
+            await request()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(request(), 0.1)
+
+
+async def test_member_opens_a_session_and_fetches_images_without_a_raft_read(world: World) -> None:
+    worker, image = world.certify(Role.WORKER), f"sha256:{'1' * 64}"
+    async with running(Manager(world)) as manager, worker.peers() as peers:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(SetImageCopies(image, ImageCopies(f"web@{image}", (worker.node,))))
+        await peers.image_sources([manager.at], image)
+        await (await peers.open_session(manager.at)).close(CloseCode.NORMAL, "")
+    assert manager.barriers == 0
+
+
+async def test_managers_and_the_tasks_of_a_worker_are_outside_its_share(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(request_shares, "REQUESTS_MAX", 1)
+    async with running(Manager(world)) as manager:
+        for role in Role:
+            node = world.certify(role)
+            await world.add_node(node, role)
+            async with node.peers() as peers:
+                session = await peers.open_session(manager.at)
+                if role is Role.MANAGER:
+                    await peers.renew([manager.at], new_request().csr)
+                with pytest.raises(ForbiddenError, match="engine's socket"):
+                    async with peers.reading([manager.at], "/services"):
+                        pass
+                await session.close(CloseCode.NORMAL, "")

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from cluster.ca.tls import ALPN_RAFT, identity_of, pinning_context
 from cluster.ca.tokens import TOKEN_LENGTH
 from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
 from cluster.dispatch.http_client import PeerIdentityError, call, http_session
-from cluster.dispatch.join import join
+from cluster.dispatch.join import find_manager, join
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.dispatch.messages import ManagerAddress, Registration
 from cluster.dispatch.requests import JOIN_PATH, LivenessReport, RenewRequest
@@ -440,6 +441,7 @@ async def test_manager_can_call_manager_endpoints(world: World) -> None:
             assert await peers.raft_join(first.at, second.address) == (first.at,)
             await peers.report_liveness(first.at, LivenessReport(()))
         assert first.raft_joins == [(second.node, second.address)]
+        assert first.sessions.reporting(within_s=60) == {second.node}
 
 
 async def test_manager_is_unavailable_until_caught_up(world: World) -> None:
@@ -543,3 +545,22 @@ async def test_demoted_manager_renews_only_after_it_has_lost_its_vote(
         manager.voters.clear()
         renewed = await peers.renew([manager.at], new_request().csr)
     assert read_identity_untrusted(renewed).role is Role.WORKER
+
+
+async def test_voting_manager_renews_its_certificate(manager: Manager) -> None:
+    manager.voters.add(manager.node)
+    async with manager.certified.peers() as peers:
+        renewed = await peers.renew([manager.at], new_request().csr)
+    assert read_identity_untrusted(renewed).role is Role.MANAGER
+
+
+async def test_member_follows_an_unknown_manager_only_if_its_certificate_is_newer(
+    world: World, manager: Manager
+) -> None:
+    """A demoted manager keeps a valid certificate."""
+    addresses, now = ["127.0.0.1:1", manager.address], real_clock()
+    find = partial(find_manager, addresses, world.cluster.ca_certificate, world.cluster.id)
+    assert await find(known=(), known_at=now - 60) == manager.at
+    assert await find(known=(manager.node,), known_at=now + 60) == manager.at
+    with pytest.raises(UnavailableError, match=r"127\.0\.0\.1:1: \[Errno .* demoted or removed"):
+        await find(known=(), known_at=now + 60)
