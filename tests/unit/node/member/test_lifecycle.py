@@ -18,9 +18,10 @@ from cluster.api.backend.node_context import ActiveState, EngineInfo, LocalState
 from cluster.api.docker_json.cluster import membership_view
 from cluster.api.http.errors import NodeRoleError
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
+from cluster.model.assignment import ClusterInfo
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.faults import Fault, FaultBoard, FaultKind
-from cluster.model.ids import NodeId
+from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Role
 from cluster.node.linux_host import LinuxHost
 from cluster.node.member.cluster_member import ClusterMember
@@ -39,15 +40,19 @@ def now() -> float:
     return datetime.now(UTC).timestamp()
 
 
+def fake_agent() -> SimpleNamespace:
+    peer = SimpleNamespace(node_id="n1", members=lambda: [SimpleNamespace(node_id="n1", since=0.0)])
+    info = ClusterInfo(ClusterId("c"))
+    return SimpleNamespace(is_started=False, meet_managers=AsyncMock(), peer=peer, info=info)
+
+
 @dataclass
 class FakeMember:
     """A `ClusterMember` without components, whose `leave` waits for `may_leave`."""
 
     record: MembershipRecord
     restart: Callable[[], None]
-    agent: SimpleNamespace | None = field(
-        default_factory=lambda: SimpleNamespace(is_started=False, meet_managers=AsyncMock())
-    )
+    agent: SimpleNamespace | None = field(default_factory=fake_agent)
     manager: object = None
     is_manager: bool = False
     is_ready: bool = True
