@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import make_mocked_request
+from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
 
 from cluster.api.backend.node_context import LocalState, Membership
 from cluster.api.backend.starting import START_WAIT_S
@@ -18,6 +19,7 @@ from cluster.api.http.access import (
     USER_HEADER,
     authorized,
     delayed,
+    stream_list,
 )
 from cluster.api.http.fencing import fenced
 from cluster.api.http.routes import Route
@@ -126,3 +128,14 @@ async def test_repeated_request_waits_for_the_next_agent() -> None:
     backend.membership = lambda: Membership(is_starting=handler.called and loop.time() < 1)
     await call(delayed(backend, Route("POST", "/containers/x/stop", handler)), {})
     assert loop.time() >= 1
+
+
+@pytest.mark.parametrize(("role", "item"), [("admin", {"Hidden": 1}), ("read-only", {})])
+async def test_streamed_list_is_complete_only_for_an_administrator(
+    role: str, item: dict[str, int]
+) -> None:
+    application = web.Application()
+    application.router.add_get("/", partial(stream_list, path="/tasks", items=[{"Hidden": 1}] * 2))
+    async with TestClient(TestServer(application)) as client:
+        response = await client.get("/", headers={ROLE_HEADER: role})
+        assert await response.json() == [item, item]
