@@ -206,3 +206,34 @@ def test_handshake_retries_back_off_for_unreachable_member(missing: str, pause_s
     assert hello_times[3] < 2.0
     pauses = [later - earlier for earlier, later in pairwise(hello_times)]
     assert all(0.4 * pause_s < pause < 1.6 * pause_s for pause in pauses[-3:])
+
+
+def test_response_to_an_earlier_hello_is_accepted_after_a_retry() -> None:
+    """The round trip can take longer than the first pauses between retries."""
+    a, z = make_protocol("a", "z"), Insider()
+    a.handle_timer(now=0.0)
+    (hello,) = (m for m, _ in z.received(a) if isinstance(m, Hello))
+    run(a, start=0.0, end=2.0, is_lost=True)
+    z.send(a, z.hello(response=hello.challenge), now=2.0)
+
+    assert _state(a, "z") is MemberState.ALIVE
+
+
+def test_verified_member_is_not_challenged_again() -> None:
+    a, z = make_protocol("a", "z"), Insider()
+    z.meet(a)
+    z.send(a, z.hello(challenge=9), now=2.0)
+
+    hellos = [m for m, _ in z.received(a) if isinstance(m, Hello)]
+    assert [(it.challenge, it.response) for it in hellos] == [(0, 9)]
+
+
+def test_member_cannot_direct_a_flood_of_hellos_at_a_third_party() -> None:
+    a, z = make_protocol("a", "z"), Insider()
+    z.meet(a)
+    count = 0
+    for _ in range(1200):
+        z.send(a, z.hello(home=ELSEWHERE), now=2.0)
+        count += sum(to == ELSEWHERE for _, to in a.datagrams_to_send())
+
+    assert 0 < count < 1100

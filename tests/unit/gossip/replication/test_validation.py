@@ -266,3 +266,37 @@ def test_genuine_head_does_not_vouch_for_later_versions(a: SimProtocol, z: _Owne
     z.send(a, z.write("l", 2))
 
     assert _seen(a) == {"k": b"v", "l": b"v"}
+
+
+def test_signed_log_of_an_earlier_run_is_rejected(a: SimProtocol) -> None:
+    restarted, earlier = Insider(incarnation=STAMP.incarnation + 1), _Owner()
+    restarted.join(a)
+    restarted.send(a, earlier.delta(earlier.write("k", 1)))
+
+    assert _seen(a) == {}
+    assert a.counters.deltas_refused == 1
+
+
+def test_new_records_and_heads_are_relayed_but_snapshots_are_not(a: SimProtocol, z: _Owner) -> None:
+    y = Insider("y")
+    y.join(a)
+    first, second = z.write("k", 1), z.write("l", 2)
+    snapshot, head = z.delta(first), replace(z.delta(first, second), start=2, records=())
+    z.send(a, snapshot, second, head)
+    for tick in range(10):
+        a.handle_timer(now=1.0 + tick / 20)
+
+    relayed = [message for message, _ in y.received(a)]
+    assert second in relayed
+    assert head in relayed
+    assert snapshot not in relayed
+
+
+def test_owner_broadcasts_a_head_after_each_change(a: SimProtocol, z: _Owner) -> None:
+    for version in (1, 2):
+        a.publish("net", "k", b"%d" % version, now=2.0 * version)
+        for tick in range(10):
+            a.handle_timer(now=2.0 * version + tick / 20)
+
+        deltas = [it for it, _ in z.received(a) if isinstance(it, Delta) and it.scope == "net"]
+        assert version in [it.head.maximum for it in deltas if it.head]
