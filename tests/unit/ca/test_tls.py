@@ -13,6 +13,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.ca.certificates import issue, issue_for_api, new_request, new_root_ca
 from cluster.ca.files import CertificateDirectory, Credentials
@@ -123,7 +124,7 @@ UNUSABLE_ROOTS = {
     "certificate's key is not an elliptic": own_root(key=rsa.generate_private_key(65537, 2048)),
     "not valid before": own_root(start=TODAY + DAY),
     "invalid CA certificate": own_root(ONLY_SIGNATURES),
-    "purpose": own_root(x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH])),
+    "purpose": own_root(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])),
     "permitted subtree": own_root(x509.NameConstraints([x509.DNSName("example.org")], None)),
     "critical extension": own_root(UNKNOWN),
 }

@@ -442,5 +442,5 @@ def test_guest_brings_its_ports_and_the_key_of_its_tunnel_only_to_its_node() -> 
     own, other = (assignment_of(view, node, Issuer()) for node in (N1, N2))
     assert [it.endpoint for it in own.services.values()] == [Endpoint(ports, allocation=9)]
     assert [it.endpoint for it in other.services.values()] == [Endpoint()]
-    assert (list(own.files), list(other.files)) == ([tunnel.id], [])
+    assert (list(own.files), list(other.files)) == ([FileId(tunnel.id)], [])
     assert not other.allocations, "the node is not a member"
