@@ -674,3 +674,9 @@ async def test_managers_and_the_tasks_of_a_worker_are_outside_its_share(
                     async with peers.reading([manager.at], "/services"):
                         pass
                 await session.close(CloseCode.NORMAL, "")
+
+
+async def test_node_without_a_session_cannot_be_reached_through_the_manager(world: World) -> None:
+    async with running(Manager(world)) as manager, manager.certified.peers() as peers:
+        with pytest.raises(NotFoundError, match="no session with node other"):
+            await peers.connect_through(manager.at, NodeId("other"))

@@ -107,3 +107,8 @@ def test_signature_is_valid_only_for_its_signer_and_data(data: bytes, junk: byte
     assert not B.verify(C.public, signature, data)
     assert not B.verify(A.public, signature, data + b"x")
     assert not B.verify(A.public, junk, data)
+
+
+def test_packet_of_another_protocol_is_malformed() -> None:
+    with pytest.raises(MalformedPacketError, match="wrong magic number"):
+        parse_header_untrusted(bytes(200))

@@ -300,3 +300,12 @@ def test_owner_broadcasts_a_head_after_each_change(a: SimProtocol, z: _Owner) ->
 
         deltas = [it for it, _ in z.received(a) if isinstance(it, Delta) and it.scope == "net"]
         assert version in [it.head.maximum for it in deltas if it.head]
+
+
+def test_shorter_log_replaces_that_of_an_earlier_subscription(a: SimProtocol, z: _Owner) -> None:
+    z.send(a, z.delta(z.write("k", 1), z.write("l", 2)))
+    stamp, found = Stamp(STAMP.incarnation, 2), (Record("m", 1, 0, b"v"),)
+    head = z.signatures.sign_head("net", stamp, head_of(found, maximum=1, gc=0, hlc=2))
+    z.send(a, Delta("net", "z", stamp, 0, 1, 0, found, head))
+
+    assert [it.stamp for it in a.positions("net") if it.owner == "z"] == [stamp]
