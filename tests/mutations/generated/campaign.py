@@ -231,8 +231,13 @@ class Campaign:
 
 
 def _test_id(name: str, source: str) -> str:
-    """Return a digest of a test's name and function, or of its whole file if that is not found."""
-    function = name.partition("[")[0].rpartition("::")[2]
+    """Return a digest of a test's name and function, or of its whole file if that is not found.
+
+    The whole file also counts for a case such as `test_x[spec0]`, whose name omits its values.
+    """
+    if name.endswith("]"):
+        return digest(name + source)
+    function = name.rpartition("::")[2]
     found = re.search(rf"def {re.escape(function)}\(.*?(?=\n\n\n|\n\Z)", source, re.DOTALL)
     return digest(name + (source if found is None else found[0]))
 
