@@ -1,13 +1,16 @@
 """Resource usage of a manager and a worker while services are repeatedly created and removed.
 
-Runs for `HIVEWIRE_MINUTES` (default 60). Each round creates a network, a secret and a service with
+Runs for `HIVEWIRE_MINUTES` (default 120). Each round creates a network, a secret and a service with
 a published port, updates and scales the service, and removes all three. It also replaces the tasks
 of a permanent service. Samples are taken between rounds, when the cluster has the same contents.
 
 They cover memory, processes, threads, file descriptors, disk usage, kernel objects and the store.
 The summary shows the minimum of each in every quarter of the run: a leak raises the minimum, while
-an object that is about to be removed does not. The Raft log grows until a snapshot truncates it,
-and with it the manager's memory and disk usage.
+an object that is about to be removed does not.
+
+Memory shows its maximum instead, because a process keeps most of what it frees. Caches fill during
+the first 35 minutes, and a manager's memory peaks with its Raft log about every 40. A run that is
+shorter than the default therefore cannot tell a leak from them.
 """
 
 from __future__ import annotations
@@ -32,13 +35,19 @@ SETTLE_S = 5.0
 REPLICAS = 2
 TASKS_PER_ROUND = 4 * REPLICAS
 TIMEOUT_S = 180.0
+BOUNDED_PER_TASK = {"_anonymous_kib": 0.1, "_state_bytes": 1.0}
+"""Growth per task that is not marked, by the suffix of a figure's name.
+
+CPython keeps up to 2,000 freed tuples of each length, which takes days of churn. Counters in the
+state gain digits.
+"""
 _POLL_S = 0.5
 _PERMANENT = "permanent"
 
 
 def main() -> None:
     """Print the figures that change between samples, and then the trend of each figure."""
-    minutes = float(os.environ.get("HIVEWIRE_MINUTES") or 60)
+    minutes = float(os.environ.get("HIVEWIRE_MINUTES") or 120)
     with running_hosts(1, 1) as (manager, worker):
         samples = _churn(manager, worker, minutes)
         for node in (manager, worker):
@@ -135,17 +144,25 @@ def _sample(manager: Node, worker: Node, task_ids: Collection[str]) -> dict[str,
     return {f"{group}_{name}": it for group in groups for name, it in groups[group].items()}
 
 
+def _trend(name: str, quarters: Sequence[Sequence[float]]) -> str:
+    """Return a figure's value in each quarter, with its rate if it rose in the last two."""
+    is_memory = name.endswith(("_anonymous_kib", "_pss_mib"))
+    values = [max(it) if is_memory else min(it) for it in quarters]
+    line = f"{name:32}" + "".join(f"{it:10.0f}" for it in values)
+    # PSS also depends on the unrelated processes that share a library.
+    if name.endswith("_pss_mib") or not values[1] < values[2] < values[3]:
+        return line
+    rate = (values[3] - values[2]) / (len(quarters[3]) * ROUNDS_PER_SAMPLE * TASKS_PER_ROUND)
+    bounded = sum(it for suffix, it in BOUNDED_PER_TASK.items() if name.endswith(suffix))
+    return f"{line}  {'GROWS' if rate > bounded else 'rises'} by {rate:.2f} per task"
+
+
 def _summarize(samples: Sequence[Mapping[str, float]]) -> None:
-    """Print each figure's minimum by quarter, and the rate of those that rose in the last two."""
     if length := len(samples) // 4:
-        print_line("minimum in each quarter of the run:")
+        print_line("minimum in each quarter of the run (memory: maximum):")
         for name in samples[0]:
             series = [sample[name] for sample in samples[-4 * length :]]
-            minima = [min(series[start : start + length]) for start in range(0, 4 * length, length)]
-            line = f"{name:32}" + "".join(f"{it:10.0f}" for it in minima)
-            if minima[1] < minima[2] < minima[3]:
-                rate = (minima[3] - minima[2]) / (length * ROUNDS_PER_SAMPLE)
-                line += f"  GROWS by {rate:.2f} per round"
-            print_line(line)
+            starts = range(0, 4 * length, length)
+            print_line(_trend(name, [series[start : start + length] for start in starts]))
     for name in ("manager_node_pss_mib", "worker_node_pss_mib"):
         value(f"churn_{name}", samples[-1][name])
