@@ -684,6 +684,28 @@ def test_leader_steps_down_when_it_learns_of_a_newer_term(lone: LoneCore) -> Non
     assert (lone.core.is_leader, lone.core.term) == (False, term + 1)
 
 
+@pytest.mark.parametrize("announced", [4, 5])
+def test_delayed_news_of_a_term_does_not_allow_a_second_vote(
+    lone: LoneCore, announced: int
+) -> None:
+    lone.deliver("n1", VoteRequest(5, 2, 0, is_transfer=False))
+
+    lone.deliver("n2", NewerTerm(announced))
+    lone.deliver("n2", VoteRequest(5, 9, 4, is_transfer=False))
+
+    assert lone.core.term == 5
+    assert not lone.take(VoteGranted, "n2")
+
+
+def test_candidate_of_an_earlier_term_learns_the_current_one(lone: LoneCore) -> None:
+    lone.append(5, (2, 0))
+    lone.sent.clear()
+
+    lone.deliver("n2", VoteRequest(4, 9, 4, is_transfer=True))
+
+    assert lone.sent == [("n2", NewerTerm(5))]
+
+
 def test_deposed_leader_gets_no_read_confirmation(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
     lone.deliver("n2", AppendEntries(6, 0, 2, 0, ()))
