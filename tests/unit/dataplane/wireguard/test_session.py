@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import sys
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -69,6 +72,15 @@ def test_replay_guard_accepts_each_counter_in_window_once(arriving: list[int]) -
         if is_new:
             accepted.add(counter)
             newest = max(newest, counter)
+
+
+def test_peer_that_skips_counters_cannot_make_the_guard_grow() -> None:
+    guard = ReplayGuard()
+    sizes: list[int] = []
+    for step in range(1, 21):
+        assert guard.accept(step * REPLAY_WINDOW)
+        sizes.append(sum(map(sys.getsizeof, gc.get_referents(guard))))
+    assert sizes[-1] <= 2 * sizes[1]
 
 
 def test_session_is_rekeyed_and_expires_at_its_limits() -> None:
