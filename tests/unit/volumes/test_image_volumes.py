@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from contextlib import closing
 from dataclasses import replace
@@ -96,7 +97,8 @@ async def test_no_directory_is_created_in_a_read_only_volume(tmp_path: Path) -> 
     with closing(VolumeStore(tmp_path, lambda: 1.0)) as store:
         mounts = TaskMounts(store, socket=tmp_path / "socket", private=())
         parent = Mount(MountKind.VOLUME, "/db", "data", is_read_only=True)
-        await mounts.prepare("new", [parent], ImageFiles(volumes=("/db/a",)))
+        image = ImageFiles(volumes=("/db/a",), owner=(os.getuid(), os.getgid()))
+        await mounts.prepare("new", [parent], image)
         assert not list(store.mount_point(await store.find("data")).iterdir())
 
 
