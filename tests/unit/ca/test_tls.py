@@ -181,7 +181,7 @@ def test_each_client_announces_its_protocol(tmp_path: Path) -> None:
 
 
 def test_connection_without_tls_has_no_identity_and_no_protocol() -> None:
-    plain = Mock(is_closing=lambda: False, get_extra_info=lambda _: None)
+    plain = Mock(is_closing=lambda: False, get_extra_info=Mock(return_value=None))
     assert identity_of(None, cluster=CLUSTER, now=NOW) is None
     assert identity_of(plain, cluster=CLUSTER, now=NOW) is None
     assert selected_protocol(plain) is None

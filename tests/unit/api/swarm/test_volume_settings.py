@@ -49,7 +49,7 @@ def verdict(changed: ServiceSpec, snapshot: Snapshot, on_a: ListedVolume = BARE)
 
 
 OTHER_VOLUME = spec(*(structs.replace(it, source="other") for it in (SIZED, LABELED)))
-CASES = {
+CASES: dict[str, tuple[list[ServiceSpec], Mount, str]] = {
     "no settings": ([], PLAIN, "accepted"),
     "new options": ([], SIZED, "rejected"),
     "options of the current spec": ([spec(SIZED)], SIZED, "warned"),
