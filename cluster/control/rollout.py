@@ -87,7 +87,7 @@ def _is_rollback(service: Service) -> bool:
     return status is not None and status.state in _ROLLBACKS
 
 
-def _is_vacant(slot: Slot) -> bool:
+def _is_left_unplaced(slot: Slot) -> bool:
     """Return whether a slot waits for a node, and had lost its task without the update's doing."""
     task = slot.newest
     return task.status.state < TaskState.ASSIGNED and not task.is_update and not slot.predecessor
@@ -200,7 +200,7 @@ class Rollout:
         if is_ended(task.status.state):
             is_over = task.status.state in SELF_TERMINATED and slot.predecessor is None
             return is_over and restart_at(self._service.spec.task.restart, slot, now) is None
-        if _is_vacant(slot):
+        if _is_left_unplaced(slot):
             # The slot could not be scheduled before the update either, or its node is unavailable.
             wait_s = max(served_s, START_MAX_S if self._awaited_node(slot) else PLACING_S)
             return self._clock.is_past(wait_start(creation_time(task), now) + wait_s)
@@ -223,9 +223,12 @@ class Rollout:
 
     def _misses_returned_node(self, slot: Slot) -> bool:
         """Return whether a new task stays unscheduled although the node that it awaited is back."""
-        task, node_id = slot.newest, self._awaited_node(slot)
+        task = slot.newest
+        if not (_is_left_unplaced(slot) and self._is_new(task)):
+            return False
+        node_id = self._awaited_node(slot)
         node = self._nodes.get(node_id) if node_id else None
-        if node is None or not (_is_vacant(slot) and self._is_new(task)):
+        if node is None:
             return False
         is_back = can_start_tasks(node) and node.spec.availability is Availability.ACTIVE
         # The only manager stays READY during its reboot, so nothing else dates its return.
