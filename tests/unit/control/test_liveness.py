@@ -201,7 +201,7 @@ def test_new_leader_does_not_trust_gossip_over_a_session_or_before_the_reports()
     assert decide(state, inputs(dead=True, started_at=NOW), NOW) == []
 
 
-def test_message_says_that_a_daemon_is_restarting() -> None:
+def test_message_reports_that_a_daemon_is_restarting() -> None:
     seen = replace(inputs(), samples={A: LivenessSample(A, NOW, True, is_restarting=True)})
     assert decide(snapshot(NodeState.READY), seen, NOW) == [
         SetNodeState(A, NodeState.DISCONNECTED, "the daemon is restarting", NOW)

@@ -325,7 +325,7 @@ def test_replacement_keeps_the_old_spec_while_an_update_is_paused(options: str) 
     assert [it.spec.image for it in cluster.tasks() if is_live(it)] == ["v1", "v1"]
 
 
-def test_message_says_that_replacement_is_on_hold() -> None:
+def test_message_reports_that_replacement_is_on_hold() -> None:
     cluster = Cluster()
     cluster.wait(2, dead="ab")
     assert "on hold" in cluster.snapshot.nodes[NodeId("a")].message

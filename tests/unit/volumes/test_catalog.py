@@ -445,7 +445,7 @@ def test_only_the_lost_volume_whose_disk_is_accepted_starts_empty(tmp_path: Path
             catalog.attach("second", [VolumeRequest("/data", name)])
 
 
-def test_existing_volume_keeps_its_storage_whatever_a_task_requests(tmp_path: Path) -> None:
+def test_existing_volume_keeps_its_storage_despite_a_tasks_options(tmp_path: Path) -> None:
     options = {"type": "none", "o": "bind", "device": "/srv/db"}
     assert open_catalog(tmp_path).source_path("db", options) == "/srv/db"
     open_catalog(tmp_path).create("db", {}, options)

@@ -151,7 +151,7 @@ def test_drain_warns_of_a_host_path_only_if_its_replica_moves(
     assert bool(left_path_warnings(world.snapshot, world.snapshot.nodes[A])) is is_warned
 
 
-def test_node_is_said_to_hold_only_the_volumes_of_its_replicas(world: World) -> None:
+def test_warning_of_a_node_lists_only_the_volumes_of_its_replicas(world: World) -> None:
     run(world, DB, "service agent mode=global volumes=cache")
     nodes = world.snapshot.nodes
     assert bound_volume_warnings(world.snapshot, nodes[A], "so") == [
