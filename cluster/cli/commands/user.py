@@ -14,6 +14,7 @@ from cluster.linux.atomic_file import write_private
 from cluster.model.cluster import UserRole
 from cluster.model.daemon_remedies import change_setting
 from cluster.model.syntax.host_port import host_port
+from cluster.stack.project_markers import enclosing_project
 from cluster.terminal.options import client, format_option
 from cluster.terminal.output import Table, echo, show
 from cluster.terminal.values import duration_ns
@@ -52,13 +53,20 @@ def user() -> None:
     "--output",
     type=Path,
     metavar="DIR",
-    help="New directory for the key and certificates. Defaults to ./NAME.",
+    help="New directory for the key and certificates. Defaults to ./NAME, except in a project.",
 )
 def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
     """Add a user and write the TLS key and certificates for Docker-compatible clients."""
     from cluster.ca.certificates import new_request  # noqa: PLC0415  (slow to import)
 
-    daemon, request, directory = client(), new_request(), (output or Path(name)).absolute()
+    directory = (output or Path(name)).absolute()
+    if output is None and (project := enclosing_project(directory)):
+        raise CliError(
+            f"failed to add user {name}: a build of the project in {project} could copy the key "
+            f"into an image. Add `--output ~/{shlex.quote(f'{name}-key')}`"
+        )
+    daemon = client()
+    request = new_request()
     engine = daemon.get("/info")
     body = {"Name": name, "Role": role, "Expiry": expiry, "CSR": request.csr.decode()}
     try:
@@ -68,7 +76,7 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
         except CliError:
             directory.rmdir()
             raise
-        # The default directory is often inside a project, where `git add .` would commit the key.
+        # The directory may be inside a repository, where `git add .` would commit the key.
         write_private(directory / ".gitignore", b"*\n")
         write_private(directory / KEY_FILE, request.key)
         write_private(directory / CERTIFICATE_FILE, created.text("Certificate").encode())

@@ -101,6 +101,20 @@ async def test_users_are_listed_and_their_files_private(site: Site) -> None:
     assert not (site.home / "2").exists()
 
 
+@pytest.mark.parametrize("marker", ["compose.yaml", "Dockerfile"])
+@pytest.mark.parametrize("below", [".", "src"])
+async def test_key_is_not_written_into_a_project_by_default(
+    site: Site, monkeypatch: pytest.MonkeyPatch, marker: str, below: str
+) -> None:
+    project = site.home / "shop"
+    (project / "src").mkdir(parents=True)
+    (project / marker).touch()
+    monkeypatch.chdir(project / below)
+    assert "Add `--output ~/eve-key`" in await site.shell.run("user", "add", "eve", code=1)
+    assert not list(project.rglob("*.pem"))
+    await site.shell.run("user", "add", "eve", "--output", str(site.home / "eve-key"))
+
+
 async def test_git_does_not_add_a_users_key(site: Site) -> None:
     script = "git init -q && git add ann && git ls-files"
     added = await asyncio.to_thread(
