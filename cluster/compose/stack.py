@@ -85,6 +85,8 @@ class Stack:
     services: list[Json] = field(default_factory=list[Json])
     """Service specs, with each service after those in its `depends_on`."""
     externals: list[ExternalObject] = field(default_factory=list[ExternalObject])
+    external_volumes: frozenset[str] = frozenset()
+    """The names of all volumes that are declared `external`, even if no service mounts them."""
     notes: list[str] = field(default_factory=list[str])
     """Messages for the user about keys that are ignored."""
     warnings: list[str] = field(default_factory=list[str])
@@ -156,6 +158,9 @@ def translate(
         stack,
         services=services,
         other_defaults=other_defaults,
+        external_volumes=frozenset(
+            external_name(node, key) for key, node in project.volumes.items() if is_external(node)
+        ),
         notes=ignored_key_notes(project),
         dependencies=dependencies,
         pre_start=pre_start,

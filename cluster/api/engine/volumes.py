@@ -26,7 +26,7 @@ from cluster.model.errors import (
 )
 from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.task import Task, is_ended, is_standalone
-from cluster.volumes.catalog import ANONYMOUS, Volume
+from cluster.volumes.catalog import ANONYMOUS, Volume, VolumeRequest
 from cluster.volumes.driver import DRIVER, check_driver
 from cluster.volumes.store import VolumeStore
 
@@ -103,6 +103,16 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     )
     warnings = warnings_field(sent, VOLUME_CREATE, ignored)
     return json_response({**volume_view(backend.volumes, volume), **warnings}, 201)
+
+
+@routes.post("/hivewire/external-volumes")
+async def record_external(backend: LocalNode, request: web.Request) -> web.Response:
+    """Record that a `Stack` declares the volumes with the given `Names` external."""
+    body = Fields(await read_body_untrusted(request))
+    stack = body.text("Stack")
+    requested = [VolumeRequest(target="", name=it, stack=stack) for it in body.texts("Names")]
+    await backend.volumes.record_external(requested)
+    return json_response({})
 
 
 @routes.delete("/volumes/{id}")

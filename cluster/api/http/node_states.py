@@ -144,7 +144,8 @@ ALWAYS = Rule(
         "POST": "/containers/*/wait /containers/*/stop /containers/*/kill /containers/*/attach "
         "/containers/*/resize /containers/*/exec /containers/*/port-forward /containers/*pause "
         "/images/create /images/load /images/*/tag /images/*/push /volumes/create /auth /build* "
-        "/session /commit /grpc /hivewire/task-logs /hivewire/access-log /hivewire/probes/*",
+        "/session /commit /grpc /hivewire/task-logs /hivewire/access-log /hivewire/probes/* "
+        "/hivewire/external-volumes",
         "PUT": "/volumes/{id}",
         "*": "/_ping /exec/* /containers/*/archive /plugins* /hivewire/image-uploads* "
         "/hivewire/image-copies/* /hivewire/challenges /hivewire/shutdown /hivewire/missing-paths",

@@ -160,6 +160,37 @@ def test_volume_that_was_declared_external_is_kept_after_a_plain_removal(world: 
 
 
 @simulated
+def test_external_volume_is_kept_although_no_task_has_mounted_it(world: World) -> None:
+    shop = Shop(world)
+    shop.deploy_database(unused=None, idle=None, cache=None)
+    shop.m1.hivewire("service rm shop_db")
+    services = {"app": SERVER | {"volumes": ["idle:/idle"], "deploy": {"replicas": 0}}}
+    volumes = {name: {"external": True, "name": f"shop_{name}"} for name in ("unused", "idle")}
+    shop.deploy(services, "shop", **volumes)
+    shop.m1.hivewire("stack rm shop")
+
+    shop.m1.hivewire("stack rm --volumes --force shop")
+    assert shop.volumes() == {"shop_unused", "shop_idle"}
+
+
+@simulated
+def test_node_that_misses_an_external_declaration_is_named(world: World) -> None:
+    shop = Shop(world)
+    shop.deploy_database(data=None)
+    shop.m1.hivewire("service rm shop_db")
+    services = {"app": SERVER | {"deploy": {"replicas": 0}}}
+    external = {"external": True, "name": "shop_data"}
+    shop.w1.disconnect()
+    assert "node w1 has not recorded that shop_data" in shop.deploy(services, data=external)
+
+    shop.w1.reconnect()
+    wait_until("w1 responds", lambda: shop.m1.get("/hivewire/nodes/w1/volumes"))
+    assert "has not recorded" not in shop.deploy(services, data=external)
+    shop.m1.hivewire("stack rm --volumes --force shop")
+    assert shop.volumes() == {"shop_data"}
+
+
+@simulated
 def test_volume_of_a_silent_node_is_a_failure_until_the_node_returns(world: World) -> None:
     shop = Shop(world)
     shop.deploy_database(data=None)
