@@ -57,6 +57,7 @@ class _Run:
         """By test ID."""
         self.status: int | None = None
         self._collected = 0
+        self._has_finished = False
         self._started_s = time.monotonic()
         self._log = directory / "log"
         self._progress = directory / "progress"
@@ -81,7 +82,12 @@ class _Run:
     def has_failed(self) -> bool:
         """Whether the job has ended with an error. Markers may deselect all of a job's tests."""
         has_no_tests = self.job.is_pytest and self.status == 5  # see `pytest.ExitCode`
-        return bool(self.status) and not has_no_tests
+        return (bool(self.status) and not has_no_tests) or self._has_exited_early
+
+    @property
+    def _has_exited_early(self) -> bool:
+        """Whether the status 0 is not pytest's own, as after `os._exit` or `os.execv` in a test."""
+        return self.job.is_pytest and self.status == 0 and not self._has_finished
 
     def poll(self) -> list[str]:
         """Update the status and the outcomes, and return the tests that have newly failed."""
@@ -95,6 +101,8 @@ class _Run:
             kind, _, value = line.decode().rstrip("\n").partition(" ")
             if kind == "collected":
                 self._collected = int(value)
+            elif kind == "finished":
+                self._has_finished = True
             elif self.outcomes.get(value) != "failed":
                 self.outcomes[value] = kind
                 if kind == "failed":
@@ -113,6 +121,8 @@ class _Run:
     def report(self) -> str:
         """Return the result of a job that has ended, with its output if that matters."""
         result = f"failed with status {self.status}" if self.has_failed else "passed"
+        if self._has_exited_early:
+            result = "exited before the end of its tests"
         lines = [f"== {self.job.name}: {result} in {_elapsed(self._started_s)}"]
         output = self._log.read_text(errors="replace").rstrip()
         if self.has_failed:

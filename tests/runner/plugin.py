@@ -1,7 +1,7 @@
 """A pytest plugin that reports progress to `tests.runner.jobs` through a file.
 
-Each line is `collected COUNT`, or an outcome and the ID of a test. A test that passes and then
-fails in its teardown has two lines, of which the later one counts.
+Each line is `collected COUNT`, `finished STATUS`, or an outcome and the ID of a test. A test that
+passes and then fails in its teardown has two lines, of which the later one counts.
 """
 
 from __future__ import annotations
@@ -36,6 +36,9 @@ class _Recorder:
             self._write("xfailed", report.nodeid)
         elif report.when == "call" or not report.passed:
             self._write(report.outcome, report.nodeid)
+
+    def pytest_sessionfinish(self, exitstatus: int) -> None:
+        self._write("finished", int(exitstatus))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

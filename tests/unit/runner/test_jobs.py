@@ -62,6 +62,15 @@ def test_run_fails_if_it_has_no_test(tmp_path: Path) -> None:
     assert run_jobs([sample_job("empty")], tmp_path) == 1
 
 
+def test_run_fails_if_a_test_ends_pytest_with_the_status_0(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    source = "import os\ndef test_passes(): pass\ndef test_exits(): os._exit(0)\n"
+    (tmp_path / "test_sample.py").write_text(source)
+    assert run_jobs([sample_job("exits")], tmp_path) == 1
+    assert "== exits: exited before the end of its tests in " in capsys.readouterr().out
+
+
 def test_queues_run_in_parallel_and_each_in_order(tmp_path: Path) -> None:
     jobs = [
         shell("first", "until [ -e other ]; do sleep 0.05; done; touch first"),
