@@ -98,6 +98,9 @@ def unused(log):
 def only_in_broken_tests(log):
     log.append("called")
 
+def in_conflicting_tests(log):
+    log.append("called")
+
 def count(log):
     log.append("called")
 
@@ -134,6 +137,18 @@ def test_prepares():
 def test_fails_alone():
     sample.only_in_broken_tests([])
     assert os.environ["PREPARED"]
+
+def test_pollutes():
+    sample.in_conflicting_tests([])
+    os.environ["POLLUTED"] = "1"
+
+def test_cleans():
+    os.environ.pop("POLLUTED", None)
+
+def test_fails_if_polluted():
+    sample.in_conflicting_tests([])
+    assert "POLLUTED" not in os.environ
+    time.sleep(0.5)  # the cheapest test runs first
 
 def test_waits():
     log = []
@@ -182,6 +197,7 @@ def test_campaign_judges_each_mutant_without_harming_the_host_and_resumes(
         "in_subprocess: delete `log.append('called')`": Verdict.CAUGHT,
         "unchecked: delete `log.append('called')`": Verdict.SURVIVED,
         "only_in_broken_tests: delete `log.append('called')`": Verdict.SURVIVED,
+        "in_conflicting_tests: delete `log.append('called')`": Verdict.SURVIVED,
         "count: delete `log.append('called')`": Verdict.TIMED_OUT,
         "destroy: force `is_dry_run` to False": Verdict.SURVIVED,
     }

@@ -179,11 +179,14 @@ class Campaign:
         collected = set(client.collection.tests)
         while tests := [it for it in self._untried(mutant) if it.name in collected]:
             results = client.run(_request(tests, mutant))
+            last = tests[len(results) - 1]
+            if results[-1].is_failure and len(results) > 1:
+                # The earlier tests may have left a state in which it fails without the mutant too.
+                results[-1] = client.run(_request([last], mutant))[0]
             passed = [
                 test.id for test, it in zip(tests, results, strict=False) if not it.is_failure
             ]
             trial = Trial(mutant.id, passed)
-            last = tests[len(results) - 1]
             if results[-1].is_failure:
                 if last.id in self._confirmed or control(last).outcome is Outcome.PASSED:
                     self._confirmed.add(last.id)
