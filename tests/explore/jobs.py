@@ -167,7 +167,7 @@ class PytestJob:
     clock: Clock = Clock.CPU
 
     def __str__(self) -> str:
-        return " ".join(self.paths)
+        return str(self._pytest(*self.paths))
 
     def command(self, directory: Path) -> Command:
         plugin = (
@@ -185,7 +185,7 @@ class PytestJob:
         failures = [Failure(test, reason, self._pytest(test)) for test, reason in reasons.items()]
         if status not in (None, 0, _NO_TESTS) and not failures:
             reason = f"pytest exited with the status {status}: {_last_line(_output(directory))}"
-            failures.append(Failure(str(self), reason, self._pytest(*self.paths)))
+            failures.append(Failure(" ".join(self.paths), reason, self._pytest(*self.paths)))
         return Findings(
             passed=sum(it.result == "passed" and it.test not in reasons for it in outcomes),
             failures=failures,

@@ -174,6 +174,14 @@ def test_short_runs_start_with_different_searches_and_files() -> None:
         assert len({str(it.command(Path())) for it in jobs}) > 1
 
 
+def test_job_that_is_stopped_is_named_with_its_seed() -> None:
+    """The report of a hang has only that name."""
+    assert all("123456789" in str(it.job(123456789, it.minutes_min)) for it in TIMED_SEARCHES)
+    for search in SEARCHES:
+        job = next(search.jobs(CHECKOUT, Random(1)))
+        assert isinstance(job, FuzzJob) or re.search(r"\b\d{9}\b", str(job))
+
+
 @pytest.mark.parametrize("minutes", [1, 2, 5, 10, 100])
 def test_timed_searches_share_their_minutes(minutes: int) -> None:
     plan = divide_minutes(TIMED_SEARCHES, minutes, Random(minutes))
