@@ -11,7 +11,7 @@ from tests.runner.selection import Selection
 from tests.suites import RELEASE_SUITES, SEARCH_SUITES, SUBJECT_SUITES
 
 REQUIRED_SUITES = {
-    "test-applications": ("cluster/control/volumes", "cluster/volumes"),
+    "test-applications": ("cluster/control/volumes", "cluster/volumes", "docs/guides/attach.md"),
     "test-arm64": ("cluster/linux", "dataplane/libseccomp.py", "dataplane/sidecar/privileges.py"),
     "test-browser": ("cluster/api/dashboard",),
     "test-compose-comparison": ("cluster/compose",),
@@ -23,11 +23,21 @@ REQUIRED_SUITES = {
     "test-host-comparison": ("dataplane/kernel/host",),
     "test-injected-faults": ("cluster/control/problems.py", "cluster/node/doctor"),
     "test-life-cycle": ("docs/tutorial-life-cycle.md",),
-    "test-machines-all": ("cluster/cli/provision", "deploy/ansible", "deploy/cloud-init.yaml"),
+    "test-machines-all": (
+        "cluster/cli/provision",
+        "deploy/ansible",
+        "deploy/cloud-init.yaml",
+        "docs/guides/attach.md",
+    ),
     "test-patroni": ("deploy/examples/patroni", "docs/tutorial-postgres.md"),
     "test-pythons": ("deploy/requirements*", "pyproject.toml"),
     "test-real-scenarios": ("tests/simulation/simulator/system",),
-    "test-release-files": ("deploy/package", "deploy/release/build", "deploy/release/sbom.py"),
+    "test-release-files": (
+        "deploy/package",
+        "deploy/release/build",
+        "deploy/release/sbom.py",
+        "docs/guides/install.md",
+    ),
     "test-rootless": ("cluster/linux", "cluster/local", "cluster/runtime"),
     "test-sites": (
         "cluster/model/nat.py",
@@ -36,7 +46,12 @@ REQUIRED_SUITES = {
         "gossip/paths.py",
     ),
     "test-streams": ("cluster/aio", "cluster/api/http", "cluster/client"),
-    "test-tutorial": ("cluster/acme", "cluster/images/transfer", "docs/tutorial-deploy.md"),
+    "test-tutorial": (
+        "cluster/acme",
+        "cluster/images/transfer",
+        "docs/guides/ci.md",
+        "docs/tutorial-deploy.md",
+    ),
     "test-upgrade": ("cluster/model/protocol_level.py", "tests/data/releases"),
     "test-vm-clusters": ("cluster/runtime/cgroups.py", "dataplane/kernel"),
     "test-vm-package": ("deploy/package",),

@@ -24,6 +24,23 @@ def test_every_suite_outside_the_release_check_has_a_subject() -> None:
     assert {f"test-{name}" for name in SUBJECT_SUITES} <= set(REQUIRED_SUITES)
 
 
+def test_page_selects_or_requires_each_test_that_reads_it() -> None:
+    readers = [
+        (page, test)
+        for test in sorted(find_tests(CHECKOUT))
+        for page in re.findall(r' / "(docs/[\w/-]+\.md)"', (CHECKOUT / test).read_text())
+    ]
+    pages = {page for page, _ in readers}
+    selections = select(CHECKOUT, pages)
+    required = required_suites(pages, selections)
+    covered = {(it.path, test) for it in selections for test in it.tests}
+    for page, test in readers:
+        if any(page in required.get(target, ()) for target in suites_of(test)):
+            covered.add((page, test))
+    assert readers
+    assert [it for it in readers if it not in covered] == []
+
+
 def test_manual_has_the_same_table() -> None:
     """If this fails, copy the expected rows to the page."""
     rows = "".join(
