@@ -7,7 +7,8 @@ A changed file selects the tests of every rule that applies to it:
 3. A test file selects itself, and a helper selects its importers.
 
 If none applies, it selects the nearest directory above it that has tests. Outside `tests/`, that is
-all of them.
+all of them. A data file in `tests/` also selects the importers of the modules beside it that
+name it.
 """
 
 from __future__ import annotations
@@ -93,6 +94,8 @@ def select(checkout: Path, paths: Iterable[str]) -> list[Selection]:
         is_deleted_test = PurePosixPath(path).match("test_*.py") and path not in tests
         if not any(found.values()) and not is_deleted_test:
             found["no rule"] = _nearest_tests(path, tests)
+            users = {user for it in _readers(checkout, path) for user in importers.of(it)}
+            found["readers"] = _dependent_tests(users, tests) - found["no rule"]
         for reason, files in found.items():
             if files:
                 selections.append(Selection(path, reason, frozenset(files)))
@@ -119,6 +122,15 @@ def _dependent_tests(files: set[str], tests: set[str]) -> set[str]:
     """Return the tests that are among the files, or that use a `conftest.py` among them."""
     conftests = [PurePosixPath(file) for file in files if file.endswith("/conftest.py")]
     return matching(tests, [str(path.parent) for path in conftests]) | (files & tests)
+
+
+def _readers(checkout: Path, path: str) -> list[str]:
+    """Return the modules beside a file of the tests that contain its name."""
+    if not matches(path, ["tests"]):
+        return []
+    file = checkout / path
+    modules = (it for it in file.parent.glob("*.py") if file.name in it.read_text(errors="replace"))
+    return [str(it.relative_to(checkout)) for it in modules]
 
 
 def _nearest_tests(path: str, tests: set[str]) -> set[str]:

@@ -65,6 +65,20 @@ def test_change_selects_its_tests(tmp_path: Path, path: str, expected: set[str])
     assert {test for selection in select(tmp_path, [path]) for test in selection.tests} == expected
 
 
+def test_data_file_selects_the_tests_of_the_helper_that_reads_it(tmp_path: Path) -> None:
+    own = "tests/system/comparison/test_a.py"
+    files = {
+        own: "",
+        "tests/system/comparison/record.py": 'Path(__file__).with_name("answers.json")',
+        "tests/system/comparison/other.py": "",
+        STORE: "from tests.system.comparison.record import ANSWERS",
+        STATE: "from tests.system.comparison.other import OTHER",
+    }
+    write_files(tmp_path, files)
+    selections = select(tmp_path, ["tests/system/comparison/answers.json"])
+    assert {test for selection in selections for test in selection.tests} == {own, STORE}
+
+
 def test_every_path_in_the_table_exists() -> None:
     tests = matching(find_tests(CHECKOUT), MAIN_SUITES)
     patterns = {pattern for row in (*TABLE.values(), CONVENTION_TESTS) for pattern in row}
