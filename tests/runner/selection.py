@@ -5,6 +5,7 @@ A changed file selects the tests of every rule that applies to it:
 1. `cluster/NAME/` and `dataplane/NAME/` select their directory in `tests/unit/`.
 2. Each row of `TABLE` adds its tests.
 3. A test file selects itself, and a helper selects its importers.
+4. A deleted test file selects the checks of the citations of tests.
 
 If none applies, it selects the nearest directory above it that has tests. Outside `tests/`, that is
 all of them. A data file in `tests/` also selects the importers of the modules beside it that
@@ -60,6 +61,8 @@ TABLE = {
 }
 """Further tests for a file or directory, as patterns of `tests.runner.files.matches`."""
 _SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")
+_CITING_TESTS = (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_mutations.py")
+"""These fail if the manual or a listed mutation names a test that no longer exists."""
 CONVENTION_TESTS = (
     f"{_UNIT}/test_class_sizes.py",
     f"{_UNIT}/test_message_matching.py",
@@ -92,7 +95,9 @@ def select(checkout: Path, paths: Iterable[str]) -> list[Selection]:
         if path.endswith(".py") and matches(path, HELPER_DIRECTORIES):
             found["importers"] = _dependent_tests(importers.of(path), tests) - {path}
         is_deleted_test = PurePosixPath(path).match("test_*.py") and path not in tests
-        if not any(found.values()) and not is_deleted_test:
+        if is_deleted_test:
+            found["deleted test"] = matching(tests, _CITING_TESTS)
+        elif not any(found.values()):
             found["no rule"] = _nearest_tests(path, tests)
             users = {user for it in _readers(checkout, path) for user in importers.of(it)}
             found["readers"] = _dependent_tests(users, tests) - found["no rule"]

@@ -43,7 +43,7 @@ HELPERS = {
         ("docs/guides/page.md", {DOCS}),
         (E2E, {E2E}),
         (STORE, {STORE, DNS}),
-        ("tests/unit/store/test_deleted.py", set[str]()),
+        ("tests/unit/store/test_deleted.py", {DOCS}),
         ("tests/fakes/base.py", {STORE, DNS}),
         ("tests/fakes/gone.py", {STATE}),
         ("tests/fakes/__init__.py", {STORE, STATE, DNS}),
