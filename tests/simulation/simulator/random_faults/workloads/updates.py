@@ -78,11 +78,18 @@ async def roll_back(operator: Operator) -> None:
 async def fail_update(operator: Operator) -> None:
     name = operator.rng.choice(("web", "db"))
     flaw = operator.rng.choice(list(FLAWS))
-    await check_failing_update(operator, name, flaw, operator.rng.choice(list(FINAL_STATES)))
+    action = operator.rng.choice(list(FINAL_STATES))
+    await check_failing_update(operator, name, flaw, action, may_lose_tasks=True)
 
 
-async def check_failing_update(operator: Operator, name: str, flaw: str, action: str) -> None:
-    """Update `web` or `db` to a flawed spec, expect the failure action, and repair the service."""
+async def check_failing_update(
+    operator: Operator, name: str, flaw: str, action: str, *, may_lose_tasks: bool = False
+) -> None:
+    """Update `web` or `db` to a flawed spec, expect the failure action, and repair the service.
+
+    If a fault or a drain can stop tasks meanwhile (`may_lose_tasks`), the update may complete
+    without their replacements instead.
+    """
     path = f"/services/{name}"
     with operator.claim(name):
         await operator.fence()
@@ -100,7 +107,8 @@ async def check_failing_update(operator: Operator, name: str, flaw: str, action:
         try:
             await operator.update(path, flawed)
             service = await expect_end_of_update(operator, name, limit_s)
-            if " without " not in service.text("UpdateStatus.Message"):  # a task had no node
+            has_unplaced = service.text("UpdateStatus.Message").endswith("which had no node")
+            if not (may_lose_tasks and has_unplaced):
                 await _check_failure_action(operator, before, service, action, began_at)
         finally:
             operator.note(f"repair {name}")
