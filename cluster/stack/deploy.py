@@ -156,7 +156,11 @@ def _perform(plan: Plan, history: History, options: DeployOptions) -> None:
         echo("\n".join(plan.lines()))
     plan.perform(history.past, quiet=options.quiet)
     if not options.is_detached:
-        is_unchanged = not plan.has_changes()
         wait_until_up(
-            plan.daemon, history.stack, history.past, quiet=options.quiet, is_unchanged=is_unchanged
+            plan.daemon,
+            history.stack,
+            history.past,
+            quiet=options.quiet,
+            is_unchanged=not plan.has_changes(),
+            shown=plan.shown,
         )

@@ -31,7 +31,7 @@ from cluster.stack.inputs import DeployOptions
 from cluster.stack.object_steps import ObjectPlanner
 from cluster.stack.observations import Observations
 from cluster.stack.prediction import obstacles, run_trial
-from cluster.stack.progress import StackMonitor
+from cluster.stack.progress import ShownLines, StackMonitor
 from cluster.stack.report import Report
 from cluster.stack.service_steps import ServicePlanner
 from cluster.stack.stages import Stages, Step
@@ -91,6 +91,8 @@ class Plan:
     """The names of the existing services that get new tasks."""
     applied: list[StackChange] = field(default_factory=list[StackChange])
     """The changes that `perform` has made so far, without those of `pre_start` jobs."""
+    shown: ShownLines = field(default_factory=ShownLines)
+    """The progress that `perform` has printed."""
 
     def lines(self, *, is_built: bool = True) -> list[str]:
         """Describe the planned changes. Unless `is_built`, a build may change more services."""
@@ -128,10 +130,14 @@ class Plan:
         requested = self._requested_changes()
         try:
             with progress_display(quiet=quiet) as draw:
-                monitor = StackMonitor(self.daemon, self.stack.name, past, draw, quiet=quiet)
+                monitor = StackMonitor(
+                    self.daemon, self.stack.name, past, draw, quiet=quiet, shown=self.shown
+                )
                 for change in Stages(self.stack, self.steps, monitor).perform():
                     if change in requested:
                         self.applied.append(change)
+                if draw:
+                    draw(())  # the wait for the last stage draws these bars again
         except CliError as error:
             error.add_note(self._partial_result())
             raise

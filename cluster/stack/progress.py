@@ -27,6 +27,9 @@ from cluster.terminal.task_failure import failure_lines
 
 _STARTED_STATES = ("starting", "running", "complete", "failed")
 
+ShownLines = dict[str, list[str]]
+"""The lines that a command has printed about each service, by name."""
+
 
 class ServiceFailedError(CliError):
     """Services of a stack failed to start or to complete.
@@ -51,6 +54,7 @@ def wait_until_up(
     quiet: bool,
     names: Collection[str] | None = None,
     is_unchanged: bool = False,
+    shown: ShownLines | None = None,
 ) -> None:
     """Display progress until all services of a stack have converged and are stable.
 
@@ -63,6 +67,7 @@ def wait_until_up(
         quiet: Print no progress.
         names: The services to wait for. Defaults to all except derived jobs.
         is_unchanged: The command has changed nothing, so the time before it counts too.
+        shown: The lines of earlier stages, which are not repeated. New lines are added to it.
 
     Raises:
         ServiceFailedError: If a service fails to start. The message gives the cause, the failed
@@ -73,7 +78,8 @@ def wait_until_up(
     try:
         ages = status_ages(daemon, {"label": [f"{STACK_LABEL}={stack}"]}) if is_unchanged else None
         with progress_display(quiet=quiet) as draw:
-            watches = StackMonitor(daemon, stack, past, draw, quiet=quiet).wait(names, ages)
+            monitor = StackMonitor(daemon, stack, past, draw, quiet=quiet, shown=shown)
+            watches = monitor.wait(names, ages)
         wait_until_ready(daemon, [it.service for it in watches.values()], quiet=quiet)
     except KeyboardInterrupt:
         text = (
@@ -99,6 +105,7 @@ class StackMonitor:
         draw: DrawBars | None,
         *,
         quiet: bool,
+        shown: ShownLines | None,
     ) -> None:
         """Create a monitor. Without `draw`, it prints lines. See `wait_until_up` for the rest."""
         self._daemon = daemon
@@ -109,8 +116,7 @@ class StackMonitor:
         self._watches: dict[str, ServiceWatch] = {}
         self._runs: dict[str, object] = {}
         """The run of each awaited job that was observed first."""
-        self._shown: dict[str, list[str]] = {}
-        """The lines that were printed about each service."""
+        self._shown = ShownLines() if shown is None else shown
 
     def poll(self, names: Collection[str] | None) -> None:
         """Fetch and display the state of the named services, or of all except derived jobs."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +16,8 @@ from cluster.compose.fields import Json
 from cluster.model.service import RestartCondition, ServiceMode
 from cluster.model.task import TaskState
 from cluster.stack.service_writes import NotYetError, write_service
+from cluster.terminal import console
+from cluster.terminal import output as terminal
 from tests.unit.cli.conftest import Shell
 from tests.unit.polling import wait_until
 from tests.unit.stack.staged_deployments import Script, deploy, end, here, running, specs
@@ -69,6 +73,28 @@ async def test_failed_migration_changes_no_other_service(
     assert "    | hello" in output
     assert output.endswith("Changed: x_migrate\nNot changed: x_old, x_web, x_worker, x_new\n")
     assert specs(shell) | {"x_migrate": before["x_migrate"]} == before
+
+
+async def test_state_of_a_dependency_is_printed_once(shell: Shell) -> None:
+    output = await deploy(shell, MIGRATED, "v1", meanwhile=end(shell, "x_migrate"))
+    lines = sorted(it.split()[0] for it in output.splitlines() if " 1/1  " in it)
+    assert lines == ["x_db", "x_migrate", "x_web", "x_worker"]
+
+
+async def test_terminal_keeps_one_bar_for_each_service(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    displays: list[list[Sequence[terminal.Bar]]] = []
+
+    def progress_bars(**_options: bool) -> object:
+        displays.append([()])
+        return nullcontext(displays[-1].append)
+
+    monkeypatch.setattr(terminal, "is_terminal", Mock(return_value=True))
+    monkeypatch.setattr(console, "progress_bars", progress_bars)
+    await deploy(shell, MIGRATED, "v1", meanwhile=end(shell, "x_migrate"))
+    remaining = [bar[0] for frames in displays for bar in frames[-1]]
+    assert remaining == ["x_db", "x_migrate", "x_web", "x_worker"]
 
 
 async def test_job_runs_again_only_after_a_failure(shell: Shell) -> None:
