@@ -167,6 +167,12 @@ def roll_back(
         if release.number >= target.number:
             history.save(replace(release, is_rolled_back=release is not target), start)
     perform_reverts(history, accepted, detach=detach, quiet=quiet)
+    if not quiet:
+        verb = "Submitted the rollback of" if detach else "Rolled back"
+        commit = f" (commit {target.commit})" if target.commit else ""
+        declined = ", ".join(it.name for it in reverts if it not in accepted)
+        exception = f", except for {declined}" if declined else ""
+        echo(f"{verb} {history.stack} to release {target.number}{commit}{exception}")
 
 
 def _target(history: History, number: int | None) -> Release:

@@ -263,8 +263,9 @@ async def test_rollback_asks_before_it_changes_a_service_with_a_volume(
     terminal = SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr(rollback, "sys", terminal)
     for answer, versions in (("n", "1 2"), ("y", "1 1")):
-        await shop.run("stack rollback shop", stdin=f"{answer}\n")
+        output = await shop.run("stack rollback shop", stdin=f"{answer}\n")
         assert shop.versions("api", "db") == versions
+        assert output.endswith("release 1, except for shop_db\n") == (answer == "n")
 
 
 @pytest.mark.parametrize(
@@ -373,6 +374,16 @@ async def test_scheduled_job_is_rolled_back(shop: Shop) -> None:
         await shop.deploy(backup=app(version, **NIGHTLY))
     assert "(1 of 1 services)" in await shop.run("stack rollback shop")
     assert shop.versions("backup") == "1"
+
+
+async def test_rollback_ends_with_its_release(shop: Shop) -> None:
+    for version in (1, 2, 3):
+        await shop.deploy(web=app(version))
+    output = await shop.run("stack rollback shop")
+    assert output.endswith("\nRolled back shop to release 2\n")
+    output = await shop.run("stack rollback --detach shop")
+    assert output.endswith("\nSubmitted the rollback of shop to release 1\n")
+    assert "Rolled back" not in await shop.run("stack rollback --quiet shop 3")
 
 
 async def test_rollback_creates_and_removes_no_service(shop: Shop) -> None:
