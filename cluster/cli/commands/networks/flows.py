@@ -18,7 +18,7 @@ from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_co
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_duration
 from cluster.terminal.options import client, format_option
-from cluster.terminal.output import Table, echo, show, time_fields
+from cluster.terminal.output import Table, echo, is_terminal, show, time_fields
 
 _HEADERS = {
     "Source": "SOURCE", "Destination": "DESTINATION", "Port": "PORT", "Verdict": "VERDICT",
@@ -53,11 +53,8 @@ def flows(*, service: str, denied: bool, suggest: bool, style: str) -> None:
     if suggest:
         for line in (*(f"# Warning: {it}" for it in warnings), *_fragments(suggestions)):
             echo(printable(line))
-        warnings += (
-            f"{s.text('Service')}: {warning}"
-            for s in suggestions
-            for warning in s.texts("Warnings")
-        )
+        # A terminal already shows each warning as a comment.
+        warnings = [] if is_terminal() else [*warnings, *_service_warnings(suggestions)]
     else:
         rows = map(_row, summary.items("Flows"))
         show(Table(_HEADERS, [it for it in rows if not denied or it["Verdict"] == "denied"]), style)
@@ -65,6 +62,15 @@ def flows(*, service: str, denied: bool, suggest: bool, style: str) -> None:
         echo(f"Warning: {printable(warning)}", err=True)
     if suggest and not suggestions:
         raise CliError(f"nothing to suggest: no task of {service or 'any service'} was observed")
+
+
+def _service_warnings(suggestions: Sequence[JsonObject]) -> list[str]:
+    """Return each distinct warning once, after the names of the services that it concerns."""
+    services: dict[str, list[str]] = {}
+    for suggestion in suggestions:
+        for warning in suggestion.texts("Warnings"):
+            services.setdefault(warning, []).append(suggestion.text("Service"))
+    return [f"{', '.join(names)}: {warning}" for warning, names in services.items()]
 
 
 def _row(flow: JsonObject) -> dict[str, str]:

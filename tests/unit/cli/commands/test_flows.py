@@ -60,6 +60,26 @@ async def test_suggestion_has_a_document_for_each_stack_and_a_section_for_jobs(
     ]
 
 
+async def test_suggest_prints_a_shared_warning_once(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    suggestions = [
+        Suggestion("shop_db", "shop", False, [], [], 5, ["shared", "own"]),
+        Suggestion("shop_web", "shop", False, [], [], 5, ["shared"]),
+    ]
+    respond(monkeypatch, Summary([], ["general"], suggestions))
+    output = await shell.run("network", "flows", "--suggest")
+    assert [it for it in output.splitlines() if it.startswith("Warning")] == [
+        "Warning: general",
+        "Warning: shop_db, shop_web: shared",
+        "Warning: shop_db: own",
+    ]
+
+    monkeypatch.setattr("cluster.cli.commands.networks.flows.is_terminal", lambda: True)
+    output = await shell.run("network", "flows", "--suggest")
+    assert (output.count("general"), output.count("own")) == (1, 1)
+
+
 async def test_stack_name_selects_one_document(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
