@@ -60,6 +60,7 @@ from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision
 from cluster.volumes.store import VolumeStore
+from gossip.peer import MemberView
 
 _T = TypeVar("_T")
 
@@ -188,11 +189,11 @@ class Node:
         agent = self._agent
         return agent if agent is not None and agent.is_started else None
 
-    def absent_since(self, nodes: Iterable[str]) -> dict[str, float]:
+    def absent_since(self, members: Sequence[MemberView], nodes: Iterable[str]) -> dict[str, float]:
         """Return the Unix time since which gossip has missed each node. Omit the live ones."""
         if (agent := self.agent()) is None:
             return {}
-        absent = self._lifecycle.absences.since(agent.peer, nodes)
+        absent = self._lifecycle.absences.since(members, nodes)
         return {node: agent.peer.unix_s(since) for node, since in absent.items()}
 
     async def change_container(self, request: StandaloneRequest) -> None:

@@ -323,7 +323,7 @@ class MemoryBackend:
     def agent(self) -> LocalAgent | None:
         return None if self._membership.node is None else self
 
-    def absent_since(self, nodes: Iterable[str]) -> dict[str, float]:  # noqa: ARG002
+    def absent_since(self, members: object, nodes: Iterable[str]) -> dict[str, float]:  # noqa: ARG002
         return {}
 
     def local_tasks(self) -> LocalTasks:

@@ -315,8 +315,13 @@ class LocalNode(NodeContext, Protocol):
         """
         ...
 
-    def absent_since(self, nodes: Iterable[str]) -> Mapping[str, float]:
-        """Return the Unix time since which gossip has missed each node. Omit the live ones."""
+    def absent_since(
+        self, members: Sequence[MemberView], nodes: Iterable[str]
+    ) -> Mapping[str, float]:
+        """Return the Unix time since which gossip has missed each node. Omit the live ones.
+
+        `members` is gossip's current list of members, which the caller has already read.
+        """
         ...
 
     async def change_container(self, request: StandaloneRequest) -> None:

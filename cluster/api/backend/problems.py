@@ -42,7 +42,7 @@ def _gossip_states(
     if (agent := backend.agent()) is None:
         return set(), set(), set()
     members, limit = agent.gossip().peer.members(), backend.now() - CHANGE_TIMEOUT_S
-    absent = backend.absent_since({*snapshot.nodes, *(it.node_id for it in members)})
+    absent = backend.absent_since(members, {*snapshot.nodes, *(it.node_id for it in members)})
     long_absent = {node for node, since in absent.items() if since < limit}
     alive = {it.node_id for it in members if it.state.name == "ALIVE"}
     suspected = {it.node_id for it in members if it.state.name == "SUSPECT"}

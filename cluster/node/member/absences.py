@@ -5,9 +5,9 @@ A new role, address or root CA restarts gossip. That must not postpone the repor
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
-from gossip.peer import MemberState, Peer
+from gossip.peer import MemberState, MemberView
 
 
 class Absences:
@@ -16,10 +16,13 @@ class Absences:
     def __init__(self) -> None:
         self._before_restart: dict[str, float] = {}
 
-    def since(self, peer: Peer, nodes: Iterable[str]) -> dict[str, float]:
-        """Return the monotonic time since which each node has been missed. Omit the live ones."""
-        members = {it.node_id: it for it in peer.members()}
-        started_at = members[peer.node_id].since
+    def since(self, view: Sequence[MemberView], nodes: Iterable[str]) -> dict[str, float]:
+        """Return the monotonic time since which each node has been missed. Omit the live ones.
+
+        `view` is the result of `Peer.members`, which lists this node first.
+        """
+        members = {it.node_id: it for it in view}
+        started_at = view[0].since
         absent: dict[str, float] = {}
         for node in nodes:
             if (member := members.get(node)) is None:
@@ -28,6 +31,6 @@ class Absences:
                 absent[node] = member.since
         return absent
 
-    def remember(self, peer: Peer, nodes: Iterable[str]) -> None:
+    def remember(self, view: Sequence[MemberView], nodes: Iterable[str]) -> None:
         """Keep the last view of a gossip instance that has stopped."""
-        self._before_restart = self.since(peer, nodes)
+        self._before_restart = self.since(view, nodes)

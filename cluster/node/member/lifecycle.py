@@ -341,7 +341,7 @@ class MembershipLifecycle:
             await asyncio.sleep(RECHECK_S)
         finally:
             if (agent := member.agent) is not None:
-                self.absences.remember(agent.peer, (it.id for it in agent.info.nodes))
+                self.absences.remember(agent.peer.members(), (it.id for it in agent.info.nodes))
             await member.close()
 
     async def _force_new_cluster(self, request: InitRequest) -> NodeId:

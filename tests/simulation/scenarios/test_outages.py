@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import time
+from unittest.mock import patch
 
+from gossip.peer import Peer
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.random_faults.outages import NAMED_S
 from tests.simulation.simulator.world import World
@@ -104,6 +106,15 @@ def test_restarted_manager_names_a_dead_node_although_its_gossip_restarts(world:
         m1.change_address(address)
         time.sleep(NAMED_S / 4)
     assert [it.kind for it in machine.problems()] == ["node-unreachable"]
+
+
+@simulated
+def test_problem_report_lists_the_gossip_members_once(world: World) -> None:
+    """The list takes time in proportion to the size of the cluster."""
+    SimulatedCluster.form(world, 1, 0)
+    with patch.object(Peer, "members", autospec=True, side_effect=Peer.members) as members:
+        world.machines["m1"].problems()
+    assert members.call_count == 1
 
 
 @simulated
