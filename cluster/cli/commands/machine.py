@@ -243,9 +243,11 @@ def upgrade(
     packages.check_source(package)
     daemon, arguments = client(), _ssh_arguments(identity, ssh_option)
     with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
-        if not host.has_hivewire(remote) and host.has_cluster_state(remote):
-            # An upgrade of the distribution removes the package, which needs its Python version.
-            host.install(remote, package, _cache(), is_trusted=False)
+        if host.has_cluster_state(remote) and not host.try_start(remote):
+            # An upgrade of the distribution has removed the package, or its daemon fails to start.
+            # Without a daemon, the host's node is unknown, so the releases of all nodes count.
+            releases = members.other_releases(daemon, node="")
+            host.install(remote, package, _cache(), is_trusted=False, other_releases=releases)
         if not host.has_hivewire(remote) or not (node := members.node_of(daemon, remote)):
             raise remote.failure(
                 "the host is not in the cluster: use `hivewire machine add USER@HOST`"

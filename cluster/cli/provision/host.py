@@ -29,6 +29,8 @@ _PYTHON = "/usr/bin/python3 -c 'import sys; print(*sys.version_info[:2], sep=\".
 _HAS_UNCONFIGURED_PACKAGES = (
     "dpkg-query -W -f '${db:Status-Status}\\n' | grep -Eqx 'unpacked|half-configured'"
 )
+_IS_HALF_CONFIGURED = "dpkg-query -W -f '${db:Status-Status}' hivewire | grep -qx half-configured"
+"""dpkg leaves the package in this state if its daemon does not start."""
 _SCRATCH = """
 exec 9</var/cache
 flock 9
@@ -85,6 +87,11 @@ def has_hivewire(remote: RemoteShell) -> bool:
     return _succeeds(remote, "command -v hivewire")
 
 
+def try_start(remote: RemoteShell) -> bool:
+    """Start the host's daemon if necessary, and return whether it responds."""
+    return _succeeds(remote, "hivewire info || { systemctl start hivewire && hivewire info; }")
+
+
 def is_unpackaged(remote: RemoteShell) -> bool:
     """Return whether the remote host has hivewire from another source than a deb package."""
     return _succeeds(remote, "command -v hivewire && ! dpkg-query -S /usr/bin/hivewire")
@@ -121,7 +128,8 @@ def install(
         print_step(remote, "hivewire was not installed from a deb package, and is not upgraded")
         return
     python, arch = _prepare(remote)
-    before = _installed_version(remote)
+    installed = _installed_version(remote)
+    before = installed or _installed_version(remote, "half-configured")
     if not source and packages.is_older(VERSION, before):
         raise remote.failure(f"the host has the newer hivewire {before}: upgrade this client first")
     package = packages.choose(source, python, arch) if source else None
@@ -130,7 +138,7 @@ def install(
     if package is None:
         is_changed = _install_own(remote, python, arch, cache, is_trusted=is_trusted)
     else:
-        is_changed = not before or before != package.version
+        is_changed = not installed or installed != package.version
         if is_changed:
             _upload(remote, package, is_return=is_return)
     after = _installed_version(remote)
@@ -156,7 +164,8 @@ def _prepare(remote: RemoteShell) -> tuple[str, str]:
     # dpkg can have installed hivewire, and then have failed at a package that it recommends.
     if _succeeds(remote, _HAS_UNCONFIGURED_PACKAGES):
         print_step(remote, "completing an interrupted installation")
-        remote.run(_apt_install("--fix-broken"))
+        # If the daemon still fails to start, the next installation may be the remedy.
+        remote.run(f"{_apt_install('--fix-broken')} || {_IS_HALF_CONFIGURED}")
     if not _succeeds(remote, "test -x /usr/bin/python3"):
         print_step(remote, "installing python3")
         remote.run(_apt_install("python3"))
@@ -329,11 +338,11 @@ def _succeeds(remote: RemoteShell, script: str) -> bool:
     return remote.attempt(script).status == 0
 
 
-def _installed_version(remote: RemoteShell) -> str:
-    """Return the version of the host's hivewire package, or an empty string if it has none."""
+def _installed_version(remote: RemoteShell, expected_status: str = "installed") -> str:
+    """Return the version of the host's hivewire package, or "" unless dpkg gives it that status."""
     shown = remote.attempt("dpkg-query -W -f '${db:Status-Status} ${Version}' hivewire").output
     status, _, version = shown.partition(" ")
-    return version if status == "installed" else ""
+    return version if status == expected_status else ""
 
 
 def _parse(remote: RemoteShell, text: str) -> JsonObject:

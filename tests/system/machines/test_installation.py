@@ -32,6 +32,14 @@ context.load_cert_chain("/root/site.pem")
 server.socket = context.wrap_socket(server.socket, server_side=True)
 server.serve_forever()
 """
+BREAK_NEW_DAEMON = f"""
+mkdir -p /etc/systemd/system/hivewire.service.d
+cat >/etc/systemd/system/hivewire.service.d/broken.conf <<EOF
+[Service]
+ExecStartPre=/bin/sh -c "hivewire --version | grep -F {previous_release.RELEASE}"
+EOF
+systemctl daemon-reload
+"""
 
 
 def play(at: Host, managers: list[Host], workers: list[Host], options: str = "") -> str:
@@ -263,6 +271,13 @@ def test_machine_add_upgrades_node_with_newer_package(
         upgrade = f"{client} machine upgrade {old.address} --package"
         assert "returned" in manager.run(f"{upgrade} /root/old.deb")
         assert elder.run(command) == "hello"
+
+        old.run(BREAK_NEW_DAEMON)
+        manager.run(f"{upgrade} {PACKAGES}", status=1)
+        assert "returned" in manager.run(f"{upgrade} /root/old.deb")
+        assert elder.run(command) == "hello"
+        old.run("rm -r /etc/systemd/system/hivewire.service.d; systemctl daemon-reload")
+
         assert "none can return" not in manager.run(f"{upgrade} {PACKAGES}")
         last = f"{client} machine upgrade {elder.address} --package {PACKAGES}"
         assert "none can return" in manager.run(last)
