@@ -300,8 +300,7 @@ def remove(
     daemon.get("/swarm")  # fails unless the daemon is a manager
     with _connect(destination, arguments, from_stdin=sudo_password_stdin) as remote:
         if not host.has_hivewire(remote):
-            print_step(remote, "hivewire is not installed: nothing to do")
-            print_step(remote, _NOT_REMOVED)
+            _remove_remains(remote, with_volumes=volumes)
             return
         if not (node := members.node_of(daemon, remote)):
             print_step(remote, _NOT_REMOVED)
@@ -394,6 +393,20 @@ def _created_node(remote: RemoteShell, name: str, url: str, *, encrypt: bool) ->
         option = "--no-encrypt" if encrypt else "--encrypt"
         raise remote.failure(f"the cluster was created with {option}, which cannot be changed")
     return node
+
+
+def _remove_remains(remote: RemoteShell, *, with_volumes: bool) -> None:
+    """Finish `machine rm` on a host that has no hivewire, but may still have its data."""
+    if host.has_cluster_state(remote):
+        raise remote.failure(
+            "hivewire is not installed, but the host is still in a cluster. Run `hivewire machine "
+            f"upgrade {remote.name}`, and then this command again"
+        )
+    if with_volumes and host.has_data(remote):
+        host.purge(remote)
+    else:
+        print_step(remote, "hivewire is not installed: nothing to do")
+    print_step(remote, _NOT_REMOVED)
 
 
 def _other_manager(remote: RemoteShell, node: str) -> Client:

@@ -102,6 +102,11 @@ def has_cluster_state(remote: RemoteShell) -> bool:
     return _succeeds(remote, "test -e /var/lib/hivewire/node.json")
 
 
+def has_data(remote: RemoteShell) -> bool:
+    """Return whether the default data root exists."""
+    return _succeeds(remote, "test -e /var/lib/hivewire")
+
+
 def install(
     remote: RemoteShell,
     source: str,
@@ -269,9 +274,14 @@ def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
         print_step(remote, f"removed hivewire, kept the volumes {', '.join(volumes)}")
         print_step(remote, "to delete them, run `apt-get purge hivewire` on the host")
     else:
-        print_step(remote, "removing hivewire")
-        remote.run(f"{_APT} purge hivewire; {_REVOKE}")
-        print_step(remote, "removed hivewire and /var/lib/hivewire")
+        purge(remote)
+
+
+def purge(remote: RemoteShell) -> None:
+    """Remove the package, or the remains of a removed one, and the data directory."""
+    print_step(remote, "removing hivewire")
+    remote.run(f"{_APT} purge hivewire; {_REVOKE}")
+    print_step(remote, "removed hivewire and /var/lib/hivewire")
 
 
 def membership(remote: RemoteShell) -> JsonObject:

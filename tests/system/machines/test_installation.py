@@ -238,7 +238,10 @@ def check_removal_protects_data(manager: Host, host: Host) -> None:
     assert nodes(manager)[host.name] == "Ready Drain"
     assert "kept the volumes rows" in manager.run(f"{remove} --force")
     assert "precious" in host.run(f"cat {rows}")
-    host.run("apt-get purge -y hivewire; test ! -e /var/lib/hivewire")
+    assert "nothing to do" in manager.run(remove)
+    assert "precious" in host.run(f"cat {rows}")
+    manager.run(f"{remove} --volumes")
+    host.run("test ! -e /var/lib/hivewire")
     manager.run("hivewire service rm db")
 
 
