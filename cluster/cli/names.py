@@ -12,7 +12,7 @@ Source: decision 0120.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import cached_property, partial
@@ -68,10 +68,11 @@ class NameRule:
             return value or (_required_stack() if self.is_inferred else value)
         project = _Project()
         if isinstance(value, str):
-            return self._resolve(value, project)
-        return tuple(self._resolve(it, project) for it in value)
+            return self.resolve(value, project)
+        return tuple(self.resolve(it, project) for it in value)
 
-    def _resolve(self, value: str, project: _Project) -> str:
+    def resolve(self, value: str, project: _Project) -> str:
+        """Return one value with its name in the cluster. The errors are those of a call."""
         if not value or self.separator not in value:
             return value
         name = value.partition(self.separator)[0] if self.separator else value
@@ -128,6 +129,13 @@ def name_argument(
     """
     rule = NameRule(kind, is_inferred, separator)
     return click.argument(parameter, callback=rule, shell_complete=rule.complete, **attributes)
+
+
+def full_service_names(names: Iterable[str]) -> list[str]:
+    """Resolve the names of services that are not arguments, such as the values of a filter."""
+    rule = NameRule(Kind.SERVICE, is_inferred=True)
+    project = _Project()
+    return [rule.resolve(it, project) for it in names]
 
 
 stack_argument = partial(

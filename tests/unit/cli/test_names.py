@@ -7,6 +7,7 @@ import re
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import click
 import pytest
@@ -122,6 +123,12 @@ async def test_commands_infer_the_stack_and_its_services(shop: Shell) -> None:
         assert name in await asyncio.to_thread(received, shop, line), line
     assert "shop_db-main" in await shop.run("service", "inspect", "db.main")
     assert "shop_web" in await shop.run("stack", "services")
+
+
+async def test_service_filter_infers_the_stack(shop: Shell) -> None:
+    with patch("cluster.cli.commands.tasks.task.show_tasks") as show:
+        await shop.run("task", "ls", "--filter", "service=web")
+    assert show.call_args.args[1] == {"service": ["shop_web"]}
 
 
 async def test_destructive_commands_infer_nothing(shop: Shell) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 import click
 
+from cluster.cli.names import full_service_names
 from cluster.client.api import Client, segment
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
@@ -31,7 +32,10 @@ def task() -> None:
 @list_options
 def list_tasks(*, filters: tuple[str, ...], style: str, quiet: bool, no_trunc: bool) -> None:
     """List the tasks of all services."""
-    show_tasks(client(), parse_filters(filters), style, quiet=quiet, full=no_trunc)
+    query = dict(parse_filters(filters))
+    if "service" in query:
+        query["service"] = full_service_names(query["service"])
+    show_tasks(client(), query, style, quiet=quiet, full=no_trunc)
 
 
 @task.command()
