@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -222,7 +223,7 @@ def test_daemon_of_a_member_is_started(lab: Lab) -> None:
 
 
 @pytest.mark.remedy("doctor/ports")
-def test_named_options_avoid_the_ports_of_another_program() -> None:
+def test_named_options_avoid_the_ports_of_another_program(tmp_path: Path) -> None:
     with powered_off_lab(managers=1, workers=0) as lab:
         m1 = lab["m1"]
         m1.power_on()
@@ -232,10 +233,11 @@ def test_named_options_avoid_the_ports_of_another_program() -> None:
 
             def option(port: int) -> str:
                 text = wait_for_remedy(m1, "ports", f"port {port}/").text
-                printed: list[str] = re.findall(r"--\S+ \S*PORT", text)
+                printed: list[str] = re.findall(r"--\S+ \S*PORT|[\w-]+ = PORT", text)
                 return printed[0].replace("PORT", str(port + 100))
 
-            m1.restart_daemon(*option(7946).split())
+            (tmp_path / "config.toml").write_text(option(7946))
+            m1.restart_daemon(f"--config={tmp_path}/config.toml")
             m1.hivewire(f"swarm init {option(2377)} {option(4789)} {option(7947)}")
             m1.hivewire("network create --opt encrypted safe")
             assert_recovered(lab, network="safe")
