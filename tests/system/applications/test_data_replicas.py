@@ -69,11 +69,14 @@ class Server(ABC):
         """Return the node's PID of the server's main process."""
         top = self.node.get(f"/containers/{self.container()}/top").get("Processes")
         rows = cast("list[list[str]]", top)
-        named = [row for row in rows if Path(row[-1].split()[0]).name == self.PROCESS]
-        parents = {row[1]: row[2] for row in named}
-        # A child has the same name between its fork and the change of its title.
-        (pid,) = (pid for pid, parent in parents.items() if parent not in parents)
-        return pid
+        parents = {row[1]: row[2] for row in rows}
+
+        def depth(pid: str) -> int:
+            return 1 + depth(parents[pid]) if pid in parents else 0
+
+        # Some descendants have the same name, such as the Erlang VM that starts epmd every minute.
+        named = [row[1] for row in rows if Path(row[-1].split()[0]).name == self.PROCESS]
+        return min(named, key=depth)
 
     def wait_until_healthy(self, *, replacing: str = "") -> None:
         """Wait for a healthy container, other than the one with the ID `replacing`."""
