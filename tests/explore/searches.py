@@ -96,7 +96,8 @@ def _simulations(snapshot: Path, rng: Random) -> Iterator[Job]:
 
 
 def _properties(snapshot: Path, rng: Random) -> Iterator[Job]:
-    files = _deal(_files_with(r"^ *@given|StateMachine\)", snapshot, "tests/unit"), rng)
+    pattern = r"^ *@given|StateMachine\)"
+    files = _deal(_files_with(pattern, snapshot, "tests/unit", "tests/netns"), rng)
     while True:
         seed = str(rng.choice(SEEDS))
         paths = sorted({next(files) for _ in range(FILES_PER_PROPERTY_JOB)})

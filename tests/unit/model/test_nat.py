@@ -6,6 +6,7 @@ from dataclasses import replace
 from ipaddress import IPv4Network, ip_address
 from itertools import combinations, permutations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,12 +17,18 @@ from cluster.model.nat import is_translated, may_nat_separate
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.node.member.gossip_peer import member_entries
 from cluster.state.snapshot import Snapshot
+from tests.support.seeds import seeds
 from tests.system.sites.topologies import CHOSEN_SEEDS, Host, Kind, Topology, generate
 
-TOPOLOGIES = [generate(seed) for seed in range(400)]
+TOPOLOGIES_PER_SEED = 400
 PRIVATE = [
     IPv4Network(it) for it in ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")
 ]
+
+
+def topologies(seed: int) -> list[Topology]:
+    first = seed * TOPOLOGIES_PER_SEED
+    return [generate(it) for it in range(first, first + TOPOLOGIES_PER_SEED)]
 
 
 def registered(name: str, advertised: str, addresses: list[str]) -> Node:
@@ -74,8 +81,9 @@ def test_chosen_topologies_have_each_kind_of_site_in_either_position() -> None:
     assert {site.kind for sites in chosen for site in sites[1:]} == set(Kind)
 
 
-def test_pair_has_a_working_candidate_or_is_blamed_on_nat() -> None:
-    for topology in TOPOLOGIES:
+@pytest.mark.parametrize("seed", seeds(1))
+def test_pair_has_a_working_candidate_or_is_blamed_on_nat(seed: int) -> None:
+    for topology in topologies(seed):
         info = cluster_of(topology)
         for one, other in combinations(topology.hosts, 2):
             pairs = permutations((one, other))
@@ -86,8 +94,9 @@ def test_pair_has_a_working_candidate_or_is_blamed_on_nat() -> None:
             assert not is_blamed or (one.site.has_nat and other.site.has_nat), case
 
 
-def test_path_through_the_internet_is_translated_exactly_at_sites_with_nat() -> None:
-    for topology in TOPOLOGIES:
+@pytest.mark.parametrize("seed", seeds(1))
+def test_path_through_the_internet_is_translated_exactly_at_sites_with_nat(seed: int) -> None:
+    for topology in topologies(seed):
         info = cluster_of(topology)
         for source, target in permutations(topology.hosts, 2):
             is_found = is_translated(node_of(info, source), target.public_address)

@@ -13,6 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from dataplane.proxy.routes import ProtocolMode
+from tests.support.seeds import seeds
 from tests.unit.dataplane.proxy.site import client_context
 from tests.unit.dataplane.proxy.stepped import SteppedProxy
 
@@ -53,7 +54,7 @@ def test_key_update_flood_is_spread_over_rounds(
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5))
 def test_plaintext_is_intact_for_any_fragmentation(version: ssl.TLSVersion, seed: int) -> None:
     rng, context = Random(seed), client_context()
     context.maximum_version = version
