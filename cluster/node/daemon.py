@@ -101,8 +101,10 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     with monitoring_data_root(config.data_root, node.board):
         async with TaskGroup() as group:
             monitor = group.create_task(tasks_disk.monitor(node.board, TASK_DIRECTORIES))
+            collector = group.create_task(memory_tuning.collect_periodically())
             await serve_node(config, node, stop)
             monitor.cancel()
+            collector.cancel()
 
 
 async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> None:

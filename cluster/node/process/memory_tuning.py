@@ -1,12 +1,14 @@
 """Tunes malloc, the garbage collector and TLS buffers to reduce memory use and CPU time.
 
-Call `before_imports` before importing the daemon, and `after_start` when it begins to serve.
+Call `before_imports` before importing the daemon, and `after_start` when it begins to serve. Run
+`collect_periodically` from then on.
 
 Source: mallopt(3), malloc_trim(3), and `asyncio.sslproto` for the buffer size.
 """
 
 from __future__ import annotations
 
+import asyncio
 import asyncio.sslproto
 import ctypes
 import gc
@@ -28,6 +30,10 @@ CPython's default of 700. This value leaves about 1 MB of cyclic garbage uncolle
 """
 _YOUNG_COLLECTIONS = 20
 """Collections of one generation per collection of the next older one."""
+FULL_COLLECTION_PERIOD_S = 600.0
+"""Limit on the life of cyclic garbage. With the thresholds above, the remains of an ended task
+would stay for hours, or for days once they are in the oldest generation.
+"""
 _TLS_BUFFER_BYTES = 32 * 1024
 """Receive buffer per TLS connection: two maximum-size records (RFC 8446, section 5.1). asyncio's
 default keeps 256 KiB resident for every connection.
@@ -78,3 +84,14 @@ def after_start() -> None:
     gc.enable()
     gc.set_threshold(_YOUNG_OBJECTS_MAX, _YOUNG_COLLECTIONS, _YOUNG_COLLECTIONS)
     ctypes.CDLL(None).malloc_trim(0)
+
+
+async def collect_periodically() -> None:
+    """Collect all generations at regular intervals, until cancelled.
+
+    This also empties CPython's free lists, and returns malloc's free pages to the kernel.
+    """
+    while True:
+        await asyncio.sleep(FULL_COLLECTION_PERIOD_S)
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)

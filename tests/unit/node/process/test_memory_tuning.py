@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import ssl
 import tomllib
+import weakref
 from pathlib import Path
 
 import pytest
 
+from cluster.aio.task_group import TaskGroup
 from cluster.model.version import VERSION
+from cluster.node.process import memory_tuning
 from cluster.node.process.memory_tuning import (
     after_start,
     aiohttp_environment,
@@ -44,3 +48,22 @@ def test_garbage_collection_is_enabled_after_start() -> None:
         gc.enable()
         gc.set_threshold(*threshold)
         gc.unfreeze()
+
+
+async def test_cycle_in_the_oldest_generation_is_freed_without_further_allocations(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Runner:
+        def __init__(self) -> None:
+            self.owner = self
+
+    is_freed = asyncio.Event()
+    runner = Runner()
+    weakref.finalize(runner, is_freed.set)
+    gc.collect()
+    del runner
+    monkeypatch.setattr(memory_tuning, "FULL_COLLECTION_PERIOD_S", 0.01)
+    async with TaskGroup() as group:
+        collector = group.create_task(memory_tuning.collect_periodically())
+        await is_freed.wait()
+        collector.cancel()
