@@ -187,8 +187,10 @@ class Shop:
             server.store(record)
         self.confirmed.append(record)
         yield
-        stored = {server.key: sorted(server.records()) for server in self.servers}
-        assert stored == dict.fromkeys(stored, sorted(self.confirmed))
+        for server in self.servers:
+            # Its log shows the hostname, and whether the server has found its earlier files.
+            show_log = f"service logs {server.service}"
+            assert sorted(server.records()) == sorted(self.confirmed), self.node.hivewire(show_log)
 
     @contextmanager
     def replacing_containers(self) -> Generator[None]:
