@@ -103,7 +103,11 @@ class RabbitMq(Server):
         }
 
     def store(self, record: str) -> None:
-        self._call("PUT", "queues/%2f/orders", {"durable": True})
+        if not self._call("GET", "queues").items():
+            self._call("PUT", "queues/%2f/orders", {"durable": True})
+            # RabbitMQ 3.10 can confirm a queue that is only in its memory, and lose it in a crash.
+            sync = "entrypoint rabbitmqctl eval 'ok = mnesia:sync_log().'"
+            self.node.hivewire(f"exec {self.service} -- {sync}")
         message = {
             "properties": {"delivery_mode": 2},  # persistent
             "routing_key": "orders",
