@@ -70,10 +70,11 @@ def pool6(info: ClusterInfo, networks: Iterable[Network]) -> IPv6Network | None:
 
 def is_dual_stack(task: Task, assignment: Assignment, *, is_routed: bool = False) -> bool:
     """Return whether a task is on a dual-stack network; with `is_routed`, one that is external."""
-    if not can_use_ipv6(task):
-        return False
-    networks = filter(None, (assignment.networks.get(it.network) for it in task.attachments))
-    return any(it.subnet6 and not (is_routed and it.spec.internal) for it in networks)
+    for attachment in task.attachments:
+        network = assignment.networks.get(attachment.network)
+        if network and network.subnet6 and not (is_routed and network.spec.internal):
+            return can_use_ipv6(task)
+    return False
 
 
 def serves_ipv6(
