@@ -461,6 +461,8 @@ def _sandboxes(found: NodeState, desired: NodeState) -> list[Operation]:
             if sandbox.egress is not None:
                 made.append(SetEgress(name, None, sandbox.egress, is_new=True))
             current = SandboxState()
+        if current.interfaces == sandbox.interfaces:
+            continue
         surplus = current.interfaces.keys() - sandbox.interfaces.keys()
         # Detach first, because an address or a default route can exist only once.
         made.extend(Detach(name, number) for number in sorted(surplus))
