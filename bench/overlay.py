@@ -48,7 +48,6 @@ async def _main() -> None:
             best = dict.fromkeys(addresses, 0.0)
             server = inside(testbed.sandbox("s1"), "iperf3", "-s")
             async with running(*server, log=directory / "iperf3.log"):
-                await asyncio.sleep(0.5)  # iperf3 does not signal readiness
                 for _ in range(ROUNDS):
                     for label, address in addresses.items():
                         rate = await tcp_gigabits(testbed.sandbox("c1"), address, SECONDS)

@@ -140,7 +140,6 @@ async def _serve() -> None:
                 for namespace in (_HOST, sandbox):
                     server = running(*inside(namespace, "iperf3", "-s"), log=Path(log.name))
                     await stack.enter_async_context(server)
-                await asyncio.sleep(0.5)  # iperf3 does not signal readiness
                 writer.write(b"ready\n")
                 await reader.read()  # wait until the client disconnects
 

@@ -61,7 +61,6 @@ async def _measure(join: Callable[[Nodes], AbstractAsyncContextManager[Namespace
                 await ping(client, _OVERLAY + 2)
                 command = inside(server, "iperf3", "-s")
                 async with running(*command, log=directory / "iperf3.log"):
-                    await asyncio.sleep(0.5)  # iperf3 does not signal readiness
                     return await tcp_gigabits(client, _OVERLAY + 2, SECONDS)
 
 

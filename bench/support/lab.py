@@ -13,6 +13,7 @@ import contextlib
 import json
 import subprocess
 import sys
+import time
 from collections.abc import AsyncGenerator, Generator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -50,6 +51,8 @@ VIP = IPv4Address("10.99.0.200")
 _SUBNET = IPv4Network("10.99.0.0/24")
 _NETWORK = "bench"
 _VNI = 4200
+_IPERF_START_S_MAX = 20.0
+"""The server does not signal readiness, and closes its port for a moment after each client."""
 _LAYOUT: dict[int, tuple[str, ...]] = {1: ("c1",), 2: ("s1", "s2", "s3")}
 """Sandbox names by node index: one client and three servers."""
 CLIENT_ADDRESS = IPv4Address("198.18.9.100")
@@ -184,13 +187,23 @@ async def tcp_gigabits(client: Path, address: Address, seconds: int, port: int =
         address: Address of the iperf3 server.
         seconds: Duration of the measurement.
         port: Port of the iperf3 server.
+
+    Raises:
+        ConnectionError: If iperf3 keeps failing.
     """
     command = inside(
         client, "iperf3", "-c", str(address), "-p", str(port), "-t", str(seconds), "-J"
     )
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    output, _ = await process.communicate()
-    return float(json.loads(output)["end"]["sum_received"]["bits_per_second"]) / 1e9
+    deadline = time.monotonic() + _IPERF_START_S_MAX
+    while True:
+        process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+        output, _ = await process.communicate()
+        result = json.loads(output)
+        if "error" not in result:
+            return float(result["end"]["sum_received"]["bits_per_second"]) / 1e9
+        if time.monotonic() > deadline:
+            raise ConnectionError(f"failed to measure the path to {address}: {result['error']}")
+        await asyncio.sleep(0.1)
 
 
 def ip_batch(path: Path | None, lines: Sequence[str]) -> None:

@@ -29,8 +29,9 @@ def test_benchmark_reports_link_overlay_and_encrypted_rates(short_path: Path) ->
             asking = (*COMMAND, "ask", str(one.address), "--rounds", "1", "--seconds", "1")
             for _ in range(2):  # the second run shows that the first one cleaned up
                 asked = subprocess.run(
-                    inside(two.outside, *asking), capture_output=True, text=True, check=True
+                    inside(two.outside, *asking), capture_output=True, text=True, check=False
                 )
+                assert asked.returncode == 0, asked.stderr
                 rates = re.findall(r"^(.*): (.*) Gb/s", asked.stdout, re.MULTILINE)
                 assert [name for name, _ in rates] == ["bare link", "overlay", "encrypted overlay"]
                 assert all(float(rate) > 0 for _, rate in rates)
