@@ -105,7 +105,7 @@ def test_every_parsed_field_is_a_known_field() -> None:
     known |= {"Kind", "Path", "Interface", "PublicKey", "PortsReserved"}  # guests
     known |= {"Address", "Hook"}  # floating addresses
     known |= {"Stack", "Steps", "Action", "Paths", "RegistryAuth"}  # the prediction of a deployment
-    known |= {"Slots"}  # the departure of a volume
+    known |= {"Slots", "Names"}  # the departure of a volume, and the external volumes of a stack
     known |= {"NetworkSettings"}  # read from a response, to adapt it to an older API version
     known |= {"Commit", "Current", "Result"}  # the dashboard reads them from a release's summary
     while trees:
