@@ -189,7 +189,7 @@ async def tcp_gigabits(client: Path, address: Address, seconds: int, port: int =
         port: Port of the iperf3 server.
 
     Raises:
-        ConnectionError: If iperf3 keeps failing.
+        ConnectionError: If the server does not answer in time, or the transfer fails.
     """
     command = inside(
         client, "iperf3", "-c", str(address), "-p", str(port), "-t", str(seconds), "-J"
@@ -201,7 +201,8 @@ async def tcp_gigabits(client: Path, address: Address, seconds: int, port: int =
         result = json.loads(output)
         if "error" not in result:
             return float(result["end"]["sum_received"]["bits_per_second"]) / 1e9
-        if time.monotonic() > deadline:
+        has_started = bool(result["intervals"])
+        if has_started or time.monotonic() > deadline:
             raise ConnectionError(f"failed to measure the path to {address}: {result['error']}")
         await asyncio.sleep(0.1)
 
