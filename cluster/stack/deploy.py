@@ -40,7 +40,6 @@ from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.checkout import confirm_commit, read_commit
 from cluster.stack.releases.history import History
 from cluster.stack.releases.recording import Record, check_history, recording
-from cluster.stack.removal.ownership import mounted_as_external
 from cluster.stack.removal.volumes import record_external
 from cluster.stack.report import StackMessages, compose_errors
 from cluster.terminal.output import echo
@@ -82,8 +81,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
             plan = _decide_and_try(daemon, inputs, observed, messages)
             history = History(daemon, stack.name)
 
-        recorded = mounted_as_external(stack.name, history.services.values())
-        record_external(daemon, stack.name, stack.external_volumes - recorded)
+        record_external(daemon, stack.name, stack.external_volumes)
         with recording(history, plan, inputs, start) as record:
             _perform(plan, history, options)
         if not options.is_detached:

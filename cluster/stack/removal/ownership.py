@@ -13,7 +13,7 @@ Source: decision 0113.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from cluster.client.json_object import JsonObject
@@ -100,23 +100,15 @@ def plan_volumes(stack: str, services: Sequence[JsonObject], survey: ClusterVolu
         reasons[copy.name] = f"node {copy.node_name} has no record that it belongs to this stack"
     for volume, user in _other_users(others, survey):
         reasons[volume] = f"{user} uses it"
-    reasons |= dict.fromkeys(mounted_as_external(stack, services), "it is external")
+    for mount in mounts:
+        if mount.fields("VolumeOptions.Labels").get(STACK_LABEL) != stack:
+            reasons[mount.text("Source")] = "it is external"
     kept = sorted(concerned & reasons.keys())
     return VolumePlan(
         deletions=sorted((it for it in labeled if it.name not in reasons), key=str),
         kept={printable(name): printable(reasons[name]) for name in kept},
         unchecked=[_unchecked(node, bindings) for node in survey.nodes if node.error],
     )
-
-
-def mounted_as_external(stack: str, services: Iterable[JsonObject]) -> set[str]:
-    """Return the names of the volumes that a stack's services mount as external ones."""
-    return {
-        mount.text("Source")
-        for service in services
-        for mount in _volume_mounts(service)
-        if mount.fields("VolumeOptions.Labels").get(STACK_LABEL) != stack
-    }
 
 
 def _split_by_label(

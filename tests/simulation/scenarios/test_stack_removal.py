@@ -191,6 +191,24 @@ def test_node_that_misses_an_external_declaration_is_named(world: World) -> None
 
 
 @simulated
+def test_node_learns_of_a_mounted_external_volume_in_the_next_deployment(world: World) -> None:
+    shop = Shop(world)
+    shop.deploy_database(data=None)
+    shop.m1.hivewire("service rm shop_db")
+    services = {"app": SERVER | {"volumes": ["data:/data"], "deploy": {"replicas": 0}}}
+    external = {"external": True, "name": "shop_data"}
+    shop.w1.disconnect()
+    assert "node w1 has not recorded that shop_data" in shop.deploy(services, data=external)
+
+    shop.w1.reconnect()
+    wait_until("w1 responds", lambda: shop.m1.get("/hivewire/nodes/w1/volumes"))
+    shop.deploy(services, data=external)
+    shop.m1.hivewire("stack rm shop")
+    shop.m1.hivewire("stack rm --volumes --force shop", status=1)  # nothing is the stack's
+    assert shop.volumes() == {"shop_data"}
+
+
+@simulated
 def test_volume_of_a_silent_node_is_a_failure_until_the_node_returns(world: World) -> None:
     shop = Shop(world)
     shop.deploy_database(data=None)
