@@ -9,8 +9,8 @@ import signal
 import subprocess
 from pathlib import Path
 
-KILL_TIMEOUT_S = 5.0
-"""Time to wait for a killed hook. One that waits for a disk ends only when the disk responds."""
+from cluster.aio.process_exit import KILL_TIMEOUT_S
+
 _EXECUTE = ("/bin/sh", "-c", 'exec "$0" "$@"')
 """Starting a process blocks until its program is loaded, and a hook's file system may hang."""
 

@@ -13,6 +13,7 @@ import stat
 from asyncio.subprocess import DEVNULL, PIPE
 from pathlib import Path
 
+from cluster.aio.process_exit import kill_and_wait
 from cluster.aio.process_output import read_output
 from cluster.linux import syscalls
 from cluster.linux.confinement import (
@@ -45,9 +46,9 @@ async def remount(pid: int, source: Path, target: str) -> str:
         async with asyncio.timeout(TIMEOUT_S):
             _, errors = await read_output(process)
     except TimeoutError:
-        process.kill()
-        await read_output(process)
         return f"timed out after {TIMEOUT_S:g} s"
+    finally:
+        await kill_and_wait(process)
     lines = errors.decode(errors="replace").splitlines()
     return (
         ""

@@ -12,7 +12,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
@@ -25,6 +24,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from cluster.aio.local_events import LocalEvents
+from cluster.aio.process_exit import kill_and_wait
 from cluster.aio.process_output import read_output
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.linux.confinement import helper_command
@@ -504,9 +504,7 @@ async def run(*arguments: str, timeout_s: float, environment: dict[str, str] | N
     except TimeoutError:
         return f"{arguments[0]} timed out after {timeout_s:g} s"
     finally:
-        if process.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
+        await kill_and_wait(process)
     if process.returncode == 0:
         return ""
     words = stderr.decode(errors="replace").strip()

@@ -19,6 +19,7 @@ from typing import cast
 import msgspec
 from aiohttp import web
 
+from cluster.aio.process_exit import kill_and_wait
 from cluster.aio.process_output import read_output
 from cluster.api.backend.interfaces import Backend
 from cluster.api.backend.local_node import LocalNode
@@ -58,7 +59,6 @@ RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
 The node may still be cleaning up a task that the managers have already deleted.
 """
 
-KILL_TIMEOUT_S = 5.0
 _HELPERS = PerServer(lambda: asyncio.Semaphore(HELPERS_MAX))
 routes = RouteTable()
 
@@ -364,10 +364,7 @@ async def _helper(
         try:
             yield process
         finally:
-            with suppress(ProcessLookupError):
-                process.kill()
-            with suppress(TimeoutError):  # no signal ends a call to a hung disk
-                await asyncio.wait_for(process.communicate(), KILL_TIMEOUT_S)
+            await kill_and_wait(process)
 
 
 async def _finish(process: Process) -> bytes:

@@ -13,6 +13,7 @@ from typing import cast
 
 from aiohttp import web
 
+from cluster.aio.process_exit import kill_and_wait
 from cluster.aio.process_output import read_output
 from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.local_node import LocalNode
@@ -153,7 +154,4 @@ async def _running(pid: int, verb: Verb, path: str) -> AsyncGenerator[_Archiver]
                 with suppress(TimeoutError):
                     await asyncio.wait_for(process.wait(), CLEANUP_S)
         finally:
-            if process.returncode is None:
-                process.kill()
-        with suppress(TimeoutError):  # no signal interrupts a write to a disk that hangs
-            await asyncio.wait_for(process.communicate(), CLEANUP_S)
+            await kill_and_wait(process)

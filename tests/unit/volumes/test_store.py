@@ -19,7 +19,7 @@ from cluster.model.faults import FaultBoard
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.store import AttachedVolume, VolumeStore, run
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, requires
-from tests.unit.polling import has_exited, wait_until
+from tests.unit.polling import wait_until
 from tests.unit.trees import nest
 
 needs_root = requires(NAMESPACES, OTHER_USERS)
@@ -260,7 +260,7 @@ async def test_command_is_killed_when_it_is_canceled(tmp_path: Path) -> None:
         await wait_until(lambda: file.exists() and file.read_text())
         process = psutil.Process(int(file.read_text()))
         running.cancel()
-    await wait_until(lambda: has_exited(process))
+    assert not process.is_running()
 
 
 async def test_volume_with_invalid_options_is_not_created(store: VolumeStore) -> None:
