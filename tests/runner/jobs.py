@@ -27,7 +27,7 @@ LOG_INTERVAL_S = 30
 CLEANUP_S = 45
 """Time for interrupted tests to stop their clusters. It is less than the release check allows."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-_PYTEST_PROGRESS = re.compile(r"^([.sxXFE]+ *(\[ *\d+%\])?|bringing up nodes\.*|)\n", re.MULTILINE)
+_PYTEST_PROGRESS = re.compile(r"^([.sxXFE]+ *\[ *\d+%\]|bringing up nodes\.*)\n+", re.MULTILINE)
 _ERASE_LINE = "\r\x1b[K"
 
 
@@ -125,10 +125,12 @@ class _Run:
             result = "exited before the end of its tests"
         lines = [f"== {self.job.name}: {result} in {_elapsed(self._started_s)}"]
         output = self._log.read_text(errors="replace").rstrip()
+        if self.job.is_pytest:  # rows of dots would push a failure out of an excerpt of the log
+            output = _PYTEST_PROGRESS.sub("", output)
         if self.has_failed:
             lines += [f"$ {shlex.join(self.job.command)}", output]
         elif self.job.is_pytest:  # its summary explains the skipped tests
-            lines.append(_PYTEST_PROGRESS.sub("", output))
+            lines.append(output)
         return "\n".join(lines)
 
 

@@ -52,6 +52,7 @@ def test_totals_cover_all_runs_and_follow_the_failures(
     output = capsys.readouterr().out
     *_, first, second, third, totals = output.splitlines()
     assert "teardown broke" in output
+    assert "%]" not in output
     assert first == "FAILED test_sample.py::test_fails"
     assert second == "FAILED test_sample.py::test_teardown"
     assert third == "FAILED test_broken.py"
