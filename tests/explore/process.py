@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import subprocess
 import time
@@ -14,6 +15,8 @@ import psutil
 from tests.explore.jobs import OUTPUT, Findings, Job
 from tests.explore.snapshot import PYTHON, environment_of
 
+CPU_LIMIT_S = 1800
+"""Ends a job that loops as a failure. It would otherwise hold a CPU until the search ends."""
 _AUTOGROUP_TRIES = 20
 _AUTOGROUP_INTERVAL_S = 0.1
 """The kernel allows unprivileged users one change in this time."""
@@ -47,6 +50,11 @@ class Process:
         self.pid = self._child.pid
         _lower_priority(self.pid, max(niceness, os.nice(0)))
 
+    def limit_cpu(self) -> None:
+        """Make the kernel end the job after `CPU_LIMIT_S` of CPU time, without a core dump."""
+        resource.prlimit(self.pid, resource.RLIMIT_CORE, (0, 0))
+        resource.prlimit(self.pid, resource.RLIMIT_CPU, (CPU_LIMIT_S, CPU_LIMIT_S + 1))
+
     def has_exited(self) -> bool:
         """Leaves the process unreaped, so that its group's ID cannot be reused."""
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
@@ -67,6 +75,9 @@ class Process:
         _, status, usage = os.wait4(self.pid, 0)
         self._child.returncode = os.waitstatus_to_exitcode(status)
         self.cpu_s = max(self.cpu_s, usage.ru_utime + usage.ru_stime)
+        if self._child.returncode == -signal.SIGXCPU:
+            with (self.directory / OUTPUT).open("a") as output:
+                output.write(f"\nthe job did not end within {CPU_LIMIT_S} s of CPU time\n")
         return self._child.returncode
 
 

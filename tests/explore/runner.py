@@ -91,6 +91,8 @@ class Runner:
         directory = self._directory / f"{search.name}-{next(self._numbers)}"
         niceness = self._niceness if isinstance(search, Search) else 0
         process = Process(job, self._snapshot, directory, niceness)
+        if isinstance(search, Search):
+            process.limit_cpu()
         self._running[process] = search
 
     def _finish(self, deadline: float) -> None:

@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from pathlib import Path
 from random import Random
@@ -21,7 +22,7 @@ from tests.explore.jobs import ClusterJob, FuzzJob
 from tests.explore.process import Process
 from tests.explore.report import Report
 from tests.explore.runner import LOWEST_PRIORITY, Runner
-from tests.explore.searches import SEARCHES, TIMED_SEARCHES, Search, TimedSearch
+from tests.explore.searches import CLUSTERS, SEARCHES, TIMED_SEARCHES, Search, TimedSearch
 from tests.simulation.simulator.launcher import CHECKOUT
 from tests.support.prerequisites import program
 
@@ -130,6 +131,21 @@ def test_job_yields_to_other_processes_and_sessions(tmp_path: Path) -> None:
         assert not os.access(autogroup, os.W_OK) or autogroup.read_text().endswith(" nice 19\n")
     finally:
         process.reap()
+
+
+def test_job_that_loops_is_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("tests.explore.process.CPU_LIMIT_S", 1)
+    monkeypatch.setattr("tests.explore.runner.GRACE_S", 500)
+    monkeypatch.setattr("tests.explore.runner.FAILURES_MAX", 1)
+    python = tmp_path / ".venv/bin/python"
+    python.parent.mkdir(parents=True)
+    python.write_text("#!/bin/sh\nwhile :; do :; done\n")
+    python.chmod(0o755)
+    runner = Runner(tmp_path, tmp_path, Report(tmp_path, tmp_path), cpus=1, niceness=0)
+    runner.run_together([CLUSTERS], time.monotonic() + 60)
+    assert "the job did not end within 1 s of CPU time" in capsys.readouterr().out
 
 
 def test_saved_fuzz_input_is_replayed(tree: Path, tmp_path: Path) -> None:
