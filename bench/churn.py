@@ -5,12 +5,12 @@ a published port, updates and scales the service, and removes all three. It also
 of a permanent service. Samples are taken between rounds, when the cluster has the same contents.
 
 They cover memory, processes, threads, file descriptors, disk usage, kernel objects and the store.
-The summary shows the minimum of each in every quarter of the run: a leak raises the minimum, while
-an object that is about to be removed does not.
+The summary shows the minimum of each in every cycle of the Raft log: a leak raises the minimum,
+while an object that is about to be removed does not. Memory shows its maximum instead, because a
+process keeps most of what it frees.
 
-Memory shows its maximum instead, because a process keeps most of what it frees. Caches fill during
-the first 35 minutes, and a manager's memory peaks with its Raft log about every 40. A run that is
-shorter than the default therefore cannot tell a leak from them.
+A cycle ends with a snapshot, after about 1,200 tasks. The log takes 8 MB of a manager's memory by
+then, so periods of any other length would differ by the part of a cycle that they happen to cover.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import json
 import os
 import time
 from collections.abc import Collection, Mapping, Sequence
+from itertools import pairwise
 
 from bench.reporting.output import print_line, value
 from bench.support.hosts import running_hosts
@@ -28,13 +29,15 @@ from cluster.model.errors import ClusterError
 from deploy.demo.api import Api
 from tests.system.applications.lab import Node
 
-ROUND_S = 15.0
+ROUND_S = 7.0
 """Minimum duration of a round, which keeps CPU use low."""
 ROUNDS_PER_SAMPLE = 4
 SETTLE_S = 5.0
 REPLICAS = 2
 TASKS_PER_ROUND = 4 * REPLICAS
 TIMEOUT_S = 180.0
+COMPARED_CYCLES = 3
+"""The last cycles, in which a figure must rise to be marked. Caches fill during the first one."""
 BOUNDED_PER_TASK = {"_anonymous_kib": 0.1, "_state_bytes": 1.0}
 """Growth per task that is not marked, by the suffix of a figure's name.
 
@@ -144,25 +147,36 @@ def _sample(manager: Node, worker: Node, task_ids: Collection[str]) -> dict[str,
     return {f"{group}_{name}": it for group in groups for name, it in groups[group].items()}
 
 
-def _trend(name: str, quarters: Sequence[Sequence[float]]) -> str:
-    """Return a figure's value in each quarter, with its rate if it rose in the last two."""
+def _trend(name: str, cycles: Sequence[Sequence[float]]) -> str:
+    """Return a figure's value in each cycle, with its rate if it rose in the last ones."""
     is_memory = name.endswith(("_anonymous_kib", "_pss_mib"))
-    values = [max(it) if is_memory else min(it) for it in quarters]
+    values = [max(it) if is_memory else min(it) for it in cycles]
     line = f"{name:32}" + "".join(f"{it:10.0f}" for it in values)
+    compared = values[-COMPARED_CYCLES:]
+    has_risen = all(earlier < later for earlier, later in pairwise(compared))
     # PSS also depends on the unrelated processes that share a library.
-    if name.endswith("_pss_mib") or not values[1] < values[2] < values[3]:
+    if name.endswith("_pss_mib") or not has_risen:
         return line
-    rate = (values[3] - values[2]) / (len(quarters[3]) * ROUNDS_PER_SAMPLE * TASKS_PER_ROUND)
+    sample_count = sum(len(it) for it in cycles[1 - COMPARED_CYCLES :])
+    rate = (compared[-1] - compared[0]) / (sample_count * ROUNDS_PER_SAMPLE * TASKS_PER_ROUND)
     bounded = sum(it for suffix, it in BOUNDED_PER_TASK.items() if name.endswith(suffix))
     return f"{line}  {'GROWS' if rate > bounded else 'rises'} by {rate:.2f} per task"
 
 
+def _cycles(samples: Sequence[Mapping[str, float]]) -> list[Sequence[Mapping[str, float]]]:
+    """Split the samples where the Raft log was truncated, and drop the incomplete last part."""
+    lengths = [it["store_raft_log_entries"] for it in samples]
+    ends = [index for index in range(1, len(samples)) if lengths[index] < lengths[index - 1]]
+    return [samples[start:end] for start, end in pairwise([0, *ends])]
+
+
 def _summarize(samples: Sequence[Mapping[str, float]]) -> None:
-    if length := len(samples) // 4:
-        print_line("minimum in each quarter of the run (memory: maximum):")
+    cycles = _cycles(samples)
+    if len(cycles) > COMPARED_CYCLES:
+        print_line("minimum in each cycle of the Raft log (memory: maximum):")
         for name in samples[0]:
-            series = [sample[name] for sample in samples[-4 * length :]]
-            starts = range(0, 4 * length, length)
-            print_line(_trend(name, [series[start : start + length] for start in starts]))
+            print_line(_trend(name, [[sample[name] for sample in cycle] for cycle in cycles]))
+    else:
+        print_line(f"NO TRENDS: {len(cycles)} cycles of the Raft log are too few")
     for name in ("manager_node_pss_mib", "worker_node_pss_mib"):
         value(f"churn_{name}", samples[-1][name])
