@@ -13,6 +13,7 @@ import asyncio.sslproto
 import ctypes
 import gc
 import os
+import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 
@@ -79,11 +80,22 @@ def after_start() -> None:
     The surviving objects are excluded from future collections (`gc.freeze`). Collections are set to
     run less often than CPython's default, which would slow down a busy manager.
     """
+    _stop_permanent_interning()
     gc.collect()
     gc.freeze()
     gc.enable()
     gc.set_threshold(_YOUNG_OBJECTS_MAX, _YOUNG_COLLECTIONS, _YOUNG_COLLECTIONS)
     ctypes.CDLL(None).malloc_trim(0)
+
+
+def _stop_permanent_interning() -> None:
+    """Keep the IDs of ended tasks from accumulating, which pathlib interns as parts of paths.
+
+    Early releases of Python 3.12, such as Ubuntu 24.04's, never free an interned string (CPython
+    issue 113993).
+    """
+    if sys.version_info[:2] == (3, 12):
+        sys.__dict__["intern"] = str
 
 
 async def collect_periodically() -> None:

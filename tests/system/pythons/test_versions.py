@@ -25,6 +25,16 @@ for package in ("cluster", "dataplane", "gossip"):
         if not module.name.endswith("__main__"):
             importlib.import_module(module.name)
 """
+BLOCKS_KEPT_BY_PATHS = """
+import gc, pathlib, sys
+from cluster.node.process.memory_tuning import after_start
+after_start()
+before = sys.getallocatedblocks()
+for number in range(20_000):
+    str(pathlib.Path("/tasks", f"task{number}"))
+gc.collect()
+print(sys.getallocatedblocks() - before)
+"""
 
 
 @requires(MICROMAMBA, LOCAL_CLUSTER)
@@ -58,3 +68,10 @@ def test_every_module_of_the_deb_imports(version: str, tmp_path: Path) -> None:
     modules = tmp_path / f"root/usr/lib/hivewire/lib/python{version}/site-packages"
     python = tmp_path / "python/bin/python"
     subprocess.run([python, "-S", "-c", IMPORT_ALL], cwd=modules, check=True)
+
+
+@requires(MICROMAMBA)
+def test_paths_of_ended_tasks_are_freed_on_the_python_of_ubuntu_24_04(tmp_path: Path) -> None:
+    conda_install(tmp_path / "python", "python=3.12.3")
+    command = [f"{tmp_path}/python/bin/python", "-B", "-c", BLOCKS_KEPT_BY_PATHS]
+    assert int(subprocess.check_output(command, cwd=CHECKOUT)) < 1000

@@ -47,7 +47,6 @@ def test_garbage_collection_is_enabled_after_start() -> None:
     finally:
         gc.enable()
         gc.set_threshold(*threshold)
-        gc.unfreeze()
 
 
 async def test_cycle_in_the_oldest_generation_is_freed_without_further_allocations(
