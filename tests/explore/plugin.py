@@ -38,7 +38,9 @@ class _Explorer:
     def __init__(self, config: pytest.Config) -> None:
         self._selection: Selection = config.option.explore_select
         self._duration_s: float = config.option.explore_seconds
-        self._outcomes: Path = config.option.explore_outcomes
+        path: Path = config.option.explore_outcomes
+        self._outcomes = path.open("ab", buffering=0)  # now, because a test may change the root
+        config.add_cleanup(self._outcomes.close)
         self._now = _cpu_s if config.option.explore_clock is Clock.CPU else time.monotonic
         self._deadline = 0.0
 
@@ -63,8 +65,7 @@ class _Explorer:
             lines = report.longreprtext.splitlines()
             reason = next((it[1:].strip() for it in lines if it.startswith("E ")), "")
         outcome = Outcome(report.nodeid, report.outcome, reason)
-        with self._outcomes.open("ab") as file:
-            file.write(msgspec.json.encode(outcome) + b"\n")
+        self._outcomes.write(msgspec.json.encode(outcome) + b"\n")
 
 
 def _cpu_s() -> float:

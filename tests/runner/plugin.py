@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TextIO
 
 import pytest
 
 
 class _Recorder:
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, file: TextIO) -> None:
+        self._file = file
 
     def _write(self, kind: str, value: object) -> None:
-        with self._path.open("a", errors="backslashreplace") as file:
-            file.write(f"{kind} {value}\n")
+        self._file.write(f"{kind} {value}\n")
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         self._write("collected", len(session.items))
@@ -49,4 +49,7 @@ def pytest_configure(config: pytest.Config) -> None:
     path = config.getoption("progress_file")
     is_xdist_worker = hasattr(config, "workerinput")  # its reports reach the controller too
     if isinstance(path, Path) and not is_xdist_worker:
-        config.pluginmanager.register(_Recorder(path))
+        # It stays open, because a test's outcome is reported before it leaves a throwaway root.
+        file = path.open("a", buffering=1, errors="backslashreplace")
+        config.add_cleanup(file.close)
+        config.pluginmanager.register(_Recorder(file))

@@ -11,6 +11,7 @@ import pytest
 
 from tests.runner.files import CHECKOUT
 from tests.runner.jobs import Job, run_jobs
+from tests.support.prerequisites import NAMESPACES, requires
 
 SAMPLE_TESTS = """
 import pytest
@@ -24,6 +25,17 @@ def test_passes(): pass
 def test_fails(): assert 1 == 2
 def test_skips(): pytest.skip()
 def test_teardown(broken_teardown): pass
+"""
+IN_A_THROWAWAY_ROOT = """
+import pytest
+from tests.support.throwaway_root import throwaway_root
+
+@pytest.fixture
+def root(tmp_path):
+    with throwaway_root(tmp_path):
+        yield
+
+def test_passes(root): pass
 """
 
 
@@ -107,3 +119,12 @@ def test_second_interrupt_kills_a_job_that_does_not_stop(tmp_path: Path) -> None
     interrupt = f"kill -INT {os.getpid()}"
     script = f"trap '{interrupt}' INT; {interrupt}; while :; do sleep 0.05; done"
     assert run_jobs([shell("stuck", script)], tmp_path) == 130
+
+
+@requires(NAMESPACES)
+def test_outcome_is_counted_while_the_test_is_in_a_throwaway_root(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "test_sample.py").write_text(IN_A_THROWAWAY_ROOT)
+    assert run_jobs([sample_job("serial", "test_sample.py")], tmp_path) == 0
+    assert "OK: 1 passed" in capsys.readouterr().out
