@@ -160,7 +160,10 @@ class Operator:
         self.note(outcome, level=logging.INFO)
         if status < HTTPStatus.BAD_REQUEST:
             return content
-        if status == HTTPStatus.SERVICE_UNAVAILABLE:
+        # Like Docker, a node without a working manager refuses this route with 403 instead of 503.
+        is_network_refused = (status, path) == (HTTPStatus.FORBIDDEN, "/networks/create")
+        has_no_manager = is_network_refused and "predefined" not in message
+        if status == HTTPStatus.SERVICE_UNAVAILABLE or has_no_manager:
             is_explained = self.disturbances.explains_failure(machine, sent_at)
             raise (
                 FaultError(outcome) if is_explained else RequestError(f"without a fault: {outcome}")
