@@ -58,6 +58,9 @@ class Workspace:
     def __init__(self, source: Path, root: Path) -> None:
         self._root = root
         shutil.copytree(source, root, ignore=_NOT_COPIED)
+        if (source / ".git").exists():  # some tests compare the code with the previous release's
+            clone = ["git", "clone", "--quiet", "--bare", "--shared"]
+            subprocess.run([*clone, source, root / ".git"], check=True)
         environment = root / ".venv"
         venv.create(environment, symlinks=True)
         packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))

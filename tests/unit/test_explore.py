@@ -23,8 +23,10 @@ from tests.explore.process import Process
 from tests.explore.report import Report
 from tests.explore.runner import LOWEST_PRIORITY, Runner
 from tests.explore.searches import CLUSTERS, SEARCHES, TIMED_SEARCHES, Search, TimedSearch
+from tests.explore.snapshot import take_snapshot
 from tests.simulation.simulator.launcher import CHECKOUT
 from tests.support.prerequisites import program
+from tests.support.previous_release import release_commit
 
 SCENARIO = "tests/simulation/simulator/random_faults/scenario.py"
 PLANTED = {
@@ -117,6 +119,11 @@ def test_planted_faults_are_replayed_after_an_edit_and_an_interrupt(
         replayed = subprocess.run(["sh", "-c", replay], capture_output=True, text=True, check=False)
         assert replayed.returncode == 1
         assert f"{reason}\n" in replayed.stdout
+
+
+def test_snapshot_has_the_history_of_the_previous_release(tmp_path: Path) -> None:
+    take_snapshot(CHECKOUT, tmp_path / "tree")
+    assert release_commit(tmp_path / "tree") == release_commit()
 
 
 def test_job_yields_to_other_processes_and_sessions(tmp_path: Path) -> None:
