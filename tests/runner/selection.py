@@ -57,7 +57,11 @@ TABLE = {
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
     "docs/reference/benchmarks.md": (f"{_UNIT}/test_benchmark_results.py",),
     "bench": (f"{_UNIT}/test_benchmark_results.py",),
-    "tests/mutations": (f"{_UNIT}/test_mutants.py", f"{_UNIT}/test_mutations.py"),
+    "tests/mutations": (
+        f"{_UNIT}/test_mutants.py",
+        f"{_UNIT}/test_mutation_records.py",
+        f"{_UNIT}/test_mutations.py",
+    ),
 }
 """Further tests for a file or directory, as patterns of `tests.runner.files.matches`."""
 _SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")
@@ -66,6 +70,7 @@ _CITING_TESTS = (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_mutations.py")
 CONVENTION_TESTS = (
     f"{_UNIT}/test_class_sizes.py",
     f"{_UNIT}/test_message_matching.py",
+    f"{_UNIT}/test_mutation_records.py",
     f"{_UNIT}/test_structure.py",
 )
 """These read the source code, like linters, so any changed Python file selects them."""

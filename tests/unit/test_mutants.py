@@ -1,4 +1,4 @@
-"""`make mutants` judges mutants correctly and harmlessly, and its records match the code."""
+"""`make mutants` judges mutants correctly and harmlessly."""
 
 from __future__ import annotations
 
@@ -21,19 +21,6 @@ from tests.support.prerequisites import NAMESPACES, requires
 
 def names(source: str) -> list[str]:
     return [it.name for it in rewrite("sample.py", source)[1]]
-
-
-def test_every_equivalent_mutant_exists_and_has_a_reason() -> None:
-    """If this fails, delete the record, and run `make mutants` to judge the new code."""
-    equivalents = catalog.load_equivalents()
-    assert catalog.stale_equivalents(ROOT, equivalents) == []
-    assert all(reason for reasons in equivalents.values() for reason in reasons.values())
-
-
-def test_every_critical_path_exists() -> None:
-    assert "cluster/store/committer.py" in catalog.critical_modules(ROOT)
-    with pytest.raises(ValueError, match="invalid name 'cluster/absent'"):
-        catalog.modules_at(ROOT, ["cluster/absent"])
 
 
 def test_operands_conditions_calls_and_raises_are_mutated() -> None:

@@ -1,4 +1,4 @@
-"""The list of mutations matches the code, and only real catches count."""
+"""The listed mutations name tests that run, and only real catches count."""
 
 from __future__ import annotations
 
@@ -14,17 +14,6 @@ from tests.mutations.workspace import MARKERS, Outcome, Workspace
 
 MUTATIONS = load_mutations()
 SUITES_OF_MAKE_TEST = ("unit", "simulation", "netns", "e2e", "chaos")
-
-
-def test_every_mutation_still_applies() -> None:
-    """If this fails, adapt the entry in tests/mutations, and run `make listed-mutations`."""
-    problems: list[str] = []
-    for mutation in MUTATIONS:
-        try:
-            mutation.apply(ROOT)
-        except ValueError as error:
-            problems.append(f"{mutation.name}: {error}")
-    assert not problems, "\n".join(problems)
 
 
 def test_every_mutation_names_existing_tests() -> None:
