@@ -45,6 +45,8 @@ A backdated or very short-lived certificate can be due for renewal as soon as it
 this minimum, new certificates would be ordered in a tight loop.
 """
 _DIGEST_BYTES = 16
+_UNDER_WAY = ("processing", "valid")
+"""The states of a challenge or an order after the server has accepted the request to advance it."""
 
 
 class AcmeError(Exception):
@@ -140,7 +142,11 @@ async def request_validation(
         order: Its order. The nodes must already serve the challenges.
     """
     for challenge in order.challenges:
-        await account.post(challenge.url, {})
+        try:
+            await account.post(challenge.url, {})
+        except AcmeError as error:
+            if await _status_after(error, account, challenge.url) not in (*_UNDER_WAY, INVALID):
+                raise
     return replace(certificate, order=replace(order, is_answered=True))
 
 
@@ -166,7 +172,11 @@ async def poll_order(
     match document.status:
         case "ready":
             request = base64url(signing_request((certificate.name,), order.key))
-            await account.post(order.finalize, {"csr": request})
+            try:
+                await account.post(order.finalize, {"csr": request})
+            except AcmeError as error:
+                if await _status_after(error, account, order.url) not in _UNDER_WAY:
+                    raise
             return certificate
         case "valid":
             chain = (await account.post(document.certificate or "", None)).data
@@ -183,6 +193,17 @@ def credential_id(credential: bytes) -> FileId:
     Managers distribute the data to the nodes under this ID.
     """
     return FileId(f"{FILE_PREFIX}{blake2b(credential, digest_size=_DIGEST_BYTES).hexdigest()}")
+
+
+async def _status_after(refusal: AcmeError, account: AcmeAccount, url: str) -> object:
+    """Return the status of a challenge or an order that the server has refused to advance.
+
+    A server may refuse a request that it has already received, such as from the previous leader.
+    Returns None without asking if the server is failing, or wants a pause.
+    """
+    if refusal.is_transient or refusal.retry_s:
+        return None
+    return (await account.post(url, None)).document.get("status")
 
 
 def _issued(certificate: AcmeCertificate, key: bytes, chain: bytes, now: float) -> AcmeCertificate:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import ssl
+from dataclasses import dataclass
 
 import pytest
 from cryptography import x509
@@ -12,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 
 from cluster.acme.crypto import key_authorization, new_key, public_jwk, signed
-from cluster.acme.steps import AcmeError, place_order, poll_order, request_validation
+from cluster.acme.steps import AcmeError, AcmeResponse, place_order, poll_order, request_validation
 from cluster.model.https.acme_certificate import AcmeCertificate, ChallengeType, Order
 from cluster.state.changes import PutCertificate
 from cluster.state.codec import decode_changes, encode_changes
@@ -53,6 +54,55 @@ async def test_order_completes_when_resumed_after_each_step() -> None:
     third = (EXPIRES_AT - ISSUED_AT).total_seconds() / 3
     assert issued.renew_at == pytest.approx(issued.expires_at - third)
     server_context(Credential(issued.credential, issued.credential), ProtocolMode.HTTP)
+
+
+@dataclass
+class RefusingDirectory(Directory):
+    """Refuses the first request to `refused`, and then gives everything the status `after`."""
+
+    refused: str = ""
+    after: str = ""
+    retry_s: float = 0.0
+
+    async def post(self, url: str, body: dict[str, object] | None) -> AcmeResponse:
+        if self.refused in self.requests:
+            assert body is None
+            return AcmeResponse({"status": self.after})
+        if url == self.refused:
+            self.requests.append(url)
+            raise AcmeError("malformed", "wrong status", retry_s=self.retry_s)
+        return await super().post(url, body)
+
+
+@pytest.mark.parametrize("status", ["processing", "valid", "invalid"])
+async def test_validation_that_the_previous_leader_requested_is_awaited(status: str) -> None:
+    directory = RefusingDirectory(refused="challenge a.org", after=status)
+    placed, order = stored(await place_order(directory, AcmeCertificate(NAME), 0, BOTH))
+    _, order = stored(await request_validation(directory, placed, order))
+    assert order.is_answered
+
+
+@pytest.mark.parametrize("status", ["processing", "valid"])
+async def test_finalization_that_the_previous_leader_requested_is_awaited(status: str) -> None:
+    directory = RefusingDirectory(status="ready", refused="finalize", after=status)
+    placed, order = stored(await place_order(directory, AcmeCertificate(NAME), 0, BOTH))
+    assert await poll_order(directory, placed, order, NOW) == placed
+
+
+@pytest.mark.parametrize(
+    ("refused", "status", "retry_s"),
+    [
+        ("challenge a.org", "pending", 0),
+        ("challenge a.org", "processing", 60),
+        ("finalize", "ready", 0),
+        ("finalize", "invalid", 0),
+    ],
+)
+async def test_other_refusal_fails_the_step(refused: str, status: str, retry_s: float) -> None:
+    directory = RefusingDirectory(status="ready", refused=refused, after=status, retry_s=retry_s)
+    placed, order = stored(await place_order(directory, AcmeCertificate(NAME), 0, BOTH))
+    with pytest.raises(AcmeError, match="wrong status"):
+        await poll_order(directory, await request_validation(directory, placed, order), order, NOW)
 
 
 async def test_challenge_is_skipped_for_already_authorized_name() -> None:
