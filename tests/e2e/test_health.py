@@ -15,6 +15,8 @@ from tests.support.prerequisites import DOCKER, LOCAL_CLUSTER, requires
 
 pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
 PORT = 8080
+BOUND_PORT = 8081
+"""Each test has its own port, because a removed service still responds for a moment."""
 RETRIES = 2
 REACTION_S = 1.0
 """Maximum time from the last failed health check until no node routes to the task."""
@@ -77,14 +79,14 @@ def test_unhealthy_bound_replica_serves_only_as_a_last_resort(
 ) -> None:
     docker(
         "service", "create", "--detach", "--quiet", "--no-resolve-image", "--name=db",
-        "--replicas=2", f"--publish={PORT}:80", f"--health-cmd={CHECK}", "--health-interval=300ms",
-        f"--health-retries={RETRIES}", "--stop-grace-period=1s",
+        "--replicas=2", f"--publish={BOUND_PORT}:80", f"--health-cmd={CHECK}",
+        "--health-interval=300ms", f"--health-retries={RETRIES}", "--stop-grace-period=1s",
         "--mount=src=last-resort{{.Task.Slot}},dst=/mnt",
         "host", "python3", "-I", "-S", "-c", SERVER,
     )  # fmt: skip
 
     def get(address: str, path: str = "/") -> str:
-        with urlopen(f"http://{address}:{PORT}{path}", timeout=5) as answer:
+        with urlopen(f"http://{address}:{BOUND_PORT}{path}", timeout=5) as answer:
             return str(json.load(answer)[0])
 
     def wait_for(hosts: set[str], replicas: str) -> None:
