@@ -147,7 +147,11 @@ class Operator:
             FaultError: If it failed for a reason that a recent fault explains.
             RequestError: If it failed without such a fault.
         """
+        is_for_any_manager = machine is None
         machine = machine or self.choose_manager()
+        # As in Docker, a worker or a locked manager responds to these with its local networks.
+        reads_networks = method == "GET" and path.startswith("/networks")
+        is_partial_view = is_for_any_manager and reads_networks and not machine.is_manager
         sent_at = self.now
         try:
             status, content = await _send(machine, method, path, body, headers)
@@ -158,6 +162,8 @@ class Operator:
             message = f"no response ({type(error).__name__})"
         outcome = f"{method} {path} on {machine}: {status:d} {message}"
         self.note(outcome, level=logging.INFO)
+        if is_partial_view:
+            raise FaultError(f"{outcome}, from a node that knows only its own networks")
         if status < HTTPStatus.BAD_REQUEST:
             return content
         # Like Docker, a node without a working manager refuses this route with 403 instead of 503.
