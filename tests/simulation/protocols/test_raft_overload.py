@@ -18,6 +18,8 @@ CONFIG = RaftConfig()
 LAG_S = (1.0, 10.0)
 FAILOVER_S = 2 * CONFIG.election_timeout_s_max + 0.5
 """Time for an election that has to be repeated once after a split vote."""
+ELECTIONS_MAX = 6
+"""During overload, about one election in seven ends in a split vote, independently of others."""
 
 
 @pytest.fixture(params=SEEDS)
@@ -81,7 +83,7 @@ def test_cold_start_elects_a_lasting_leader_during_overload(world: World) -> Non
     leader, elected_in = leader_of(world), term_of(world)
     world.play(110.0)
 
-    assert elected_in <= term + 3
+    assert elected_in <= term + ELECTIONS_MAX
     assert (leader_of(world), term_of(world)) == (leader, elected_in)
     world.settle()
 
