@@ -4,10 +4,11 @@ A *derived job* has the label `hivewire.job-of`. If it writes to an at-most-one 
 parent, it interrupts the parent:
 
 1. Each new task of the job, including a retry or a scheduled run, stops the parent's tasks once.
-2. The scheduler assigns the job's task when they have ended, ahead of their replacements.
+2. The scheduler assigns the job's task when all of them have ended, ahead of their replacements.
 3. The replacements stay pending until the job's task has ended, with any result.
 
-The parent therefore resumes without a client. It also resumes if no node fits the job.
+The parent therefore resumes without a client. It also resumes if no node fits the job, or if the
+job waits for a replica on a node that is not ready.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ def rival_tasks(snapshot: Snapshot, spec: ServiceSpec) -> Iterator[Task]:
 def is_interrupted(task: Task, rivals: Iterable[Task]) -> bool:
     """Return whether a task is stopping while one of its `rival_tasks` waits to be assigned.
 
-    The standby of an update must then wait like any other replacement, or the job would never run.
+    Its service's new tasks, even the standby of an update, must then wait, or the job would never
+    run.
     """
     return not should_run(task) and any(is_live(it) and not may_be_running(it) for it in rivals)
 

@@ -291,15 +291,20 @@ class StatefulPlacement:
                     locations.update(map(self._location, bindings))
         reasons = sorted(locations)[:LOCATIONS_SHOWN_MAX]
         if is_exclusive and (blocker := self._blocker(task, nodes or frozenset())):
-            node = self._snapshot.nodes.get(blocker.node)
-            name = blocker.node if node is None else node_name(node)
-            reasons.append(
-                f"waiting for node {name} to confirm that task {blocker.task.id} has stopped"
-            )
+            reasons.append(self._waiting_reason(task, blocker))
             nodes = frozenset[NodeId]()
         if nodes is None or not reasons:
             return None
         return Restriction(nodes, "; ".join(reasons), is_binding=bool(locations))
+
+    def _waiting_reason(self, task: Task, blocker: _Placed) -> str:
+        node = self._snapshot.nodes.get(blocker.node)
+        name = blocker.node if node is None else node_name(node)
+        other = blocker.task
+        if other.service_name == task.service_settings.job_of and is_live(other):
+            replica = f"{slot_name(other)} on node {name}"
+            return f"{replica} is using the volume, and is not being stopped"
+        return f"waiting for node {name} to confirm that task {other.id} has stopped"
 
     def preference(self, task: Task, restriction: Restriction | None) -> Restriction | None:
         """Return the nodes to try first for a task with volumes, or None without a preference.
@@ -480,12 +485,8 @@ class StatefulPlacement:
             return found
 
         # A derived job and its parent write to the same volumes.
-        for rival in rivals:
-            if rival.node and may_be_running(rival):
-                return _Placed(rival, rival.node)
-        for rival in rivals:
-            if found := self._assigned.get(slot_name(rival)):
-                return found
+        if found := self._rival_blocker(rivals, running.values()):
+            return found
 
         # The service may have been redeployed under another name or in another mode.
         volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
@@ -495,6 +496,24 @@ class StatefulPlacement:
             ):
                 return _Placed(other, node)
         return None
+
+    def _rival_blocker(self, rivals: list[Task], own: Iterable[_Placed]) -> _Placed | None:
+        """Return the blocker among a service's `rival_tasks`, or among its `own` running tasks."""
+        for rival in rivals:
+            if rival.node and _may_write(rival):
+                return _Placed(rival, rival.node)
+        for rival in rivals:
+            if found := self._assigned.get(slot_name(rival)):
+                return found
+        # A job stops its parent only once, so no replica resumes while the job waits for another.
+        for other in own if rivals else ():
+            if is_interrupted(other.task, rivals) and self._is_ready(other.node):
+                return other
+        return None
+
+    def _is_ready(self, node_id: NodeId) -> bool:
+        node = self._snapshot.nodes.get(node_id)
+        return node is not None and node.state is NodeState.READY
 
     @cached_property
     def _nodes(self) -> frozenset[NodeId]:
@@ -545,12 +564,19 @@ class StatefulPlacement:
         return text
 
 
+def _may_write(task: Task) -> bool:
+    """Return whether a task is assigned to a node, and is running or may yet run there.
+
+    A canceled standby will never run, but may be busy with a pull for a long time.
+    """
+    return may_be_running(task) and (is_live(task) or not task.standby_for)
+
+
 def _running_by_slot(tasks: Group) -> dict[str, _Placed]:
     return {
         slot_name(task): _Placed(task, task.node)
         for task in tasks.values()
-        # A canceled standby will never run, but may be busy with a pull for a long time.
-        if task.node and may_be_running(task) and (is_live(task) or not task.standby_for)
+        if task.node and _may_write(task)
     }
 
 

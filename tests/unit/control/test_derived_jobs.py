@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
+from cluster.control.slots import is_live
 from cluster.model.task import TaskState
 from cluster.state.volumes import all_bindings, may_be_running
+from tests.support.seeds import seeds
 from tests.unit.control.world import World
 
 APP = "service app volumes=data"
@@ -57,8 +61,41 @@ def test_job_and_update_of_its_parent_both_finish(
     assert (task.spec.image, task.status.state) == ("v2", TaskState.RUNNING)
 
 
+@pytest.mark.parametrize("seed", seeds(2))
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_job_runs_in_whichever_order_the_tasks_of_its_parent_stop(seed: int, replicas: int) -> None:
+    rng = Random(seed)
+    for _ in range(20):
+        world = World()
+        world.handle(f"cluster\nnode a\nnode b\n{APP} replicas={replicas}\nrun")
+        world.handle(f"{APP} replicas={replicas} image={rng.choice(('v1', 'v2'))}")
+        job_step = rng.randrange(8)
+        for step in range(20):
+            if step == job_step:
+                world.handle(f"{JOB} volumes=data")
+            world.step(is_delayed=lambda _: rng.random() < 0.5)
+        world.handle("run")
+        assert [it.service_name for it in world.tasks() if may_be_running(it)] == ["job"]
+
+
+def test_replica_resumes_while_its_job_waits_for_a_node_that_is_down(world: World) -> None:
+    world.handle(f"{APP} replicas=2\nrun\nnode b state=down\n{JOB} volumes=data\nrun")
+    running = [it for it in world.tasks() if may_be_running(it) and is_live(it)]
+    assert [(it.service_name, it.node) for it in running] == [("app", "a")]
+
+
+def test_job_does_not_wait_for_a_canceled_standby(world: World) -> None:
+    world.handle(f"{APP} image=v2\ndecide\n{JOB} volumes=data")
+    while world.step(is_delayed=lambda it: it.standby_for is not None):  # it is still pulling
+        pass
+    running = [it for it in world.tasks() if it.status.state is TaskState.RUNNING]
+    assert [it.service_name for it in running] == ["job"]
+
+
 def test_parent_resumes_if_no_node_fits_its_job(world: World) -> None:
     assert writers(world, f"{JOB} volumes=data cpus=99") == ["app@a"]
+    (job,) = (it for it in world.tasks() if it.service_name == "job")
+    assert "app.1 on node a is using the volume, and is not being stopped" in job.status.error
 
 
 def test_reading_job_runs_beside_its_parent(world: World) -> None:

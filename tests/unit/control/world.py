@@ -175,10 +175,11 @@ class World:
                 return ""
         raise AssertionError("the control loops did not converge")
 
-    def step(self) -> bool:
-        """Decide once, let every node respond, and return whether anything changed."""
+    def step(self, is_delayed: Callable[[Task], bool] = lambda _: False) -> bool:
+        """Decide once, report on all but the delayed tasks, and return whether anything changed."""
         decided = self.decide(lambda s: batch.decide_all(s, self.now, self.rng))
-        obeyed = [change for task in self.tasks() if (change := self._obey(task))]
+        due = (it for it in self.tasks() if not is_delayed(it))
+        obeyed = [change for task in due if (change := self._obey(task))]
         if decided or obeyed:
             self.apply(obeyed)
         return bool(decided or obeyed)
