@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.agent.tasks import state_machine as machine
@@ -138,6 +138,7 @@ def test_states_only_increase_and_running_tasks_are_not_removed(view: TaskView) 
 
 
 @given(views)
+@example(TaskView(S.NEW, S.RUNNING, health=Health.UNHEALTHY))
 def test_every_task_reaches_its_desired_state(view: TaskView) -> None:
     for _ in range(STEPS_MAX):
         step = next_step(view)
@@ -153,7 +154,8 @@ def test_every_task_reaches_its_desired_state(view: TaskView) -> None:
         assert is_ended(view.state)
         assert not is_alive
     elif not is_ended(view.state):
-        is_warming_up = view.is_started and view.health is Health.STARTING
+        # A replica with data of its own keeps running although it is unhealthy.
+        is_warming_up = view.is_started and view.health in (Health.STARTING, Health.UNHEALTHY)
         highest = S.STARTING if is_warming_up and view.state < S.RUNNING else S.RUNNING
         assert view.state is (highest if view.state > S.READY else view.desired)
 
