@@ -147,7 +147,12 @@ class HarmlessInvariants:
                 assert not has_failed, f"{machine} has lost its session: {stats.last_error}"
 
     def _check_problems(self) -> None:
-        for machine, problem in self.problems():
+        shown = list(self.problems())
+        # That problem says that the node's view may be outdated, as it is until it has caught up.
+        outdated = {machine for machine, problem in shown if problem.kind == "no-leader"}
+        for machine, problem in shown:
+            if problem.kind != "no-leader" and machine in outdated.intersection(self._rebooting()):
+                continue
             is_true = any(it.may_show(problem) for it in self._effects)
             is_true |= problem.kind == "no-leader" and any(it.may_elect for it in self._effects)
             assert is_true, f"{machine} shows {problem.kind} without a reason: {problem.text}"

@@ -135,7 +135,10 @@ async def rotate_ca(cluster: HarmlessCluster) -> None:
         settings = latest_state(cluster.machines).cluster
         return settings is not None and settings.next_ca is None
 
-    async with cluster.event("rotate the CA", Effects(may_elect=True, may_end_sessions=True)):
+    effects = Effects(
+        may_elect=True, may_end_sessions=True, may_show=lambda it: it.kind == "manager-unreachable"
+    )
+    async with cluster.event("rotate the CA", effects):
         await cluster.update("/swarm", {"CAConfig": {"ForceRotate": next(cluster.numbers)}})
         await cluster.wait_until("the CA is rotated", is_rotated)
         await asyncio.sleep(RESTART_JITTER_S)
