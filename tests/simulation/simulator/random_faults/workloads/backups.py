@@ -35,6 +35,7 @@ async def restore_backup(operator: Operator) -> None:
     operator.note(f"back up {origin}, lose all managers, and restore the backup on {host}")
     await operator.remove("/services/cron")  # a run that the backup lacks would be repeated
     backup = await operator.exchange("GET", "/hivewire/backup", machine=origin)
+    may_miss_volumes = host is not origin or await _is_bound_to_deleted_volume(operator, origin)
     key = (await operator.call("GET", "/hivewire/backup/key", machine=origin)).text("Key")
     objects = await _read_objects(operator)
     tokens = (await operator.call("GET", "/swarm")).fields("JoinTokens")
@@ -55,18 +56,29 @@ async def restore_backup(operator: Operator) -> None:
     running = [task.task_id for _, task in operator.processes("web")]
     assert all(task.task_id in running for _, task in survivors), "a worker has lost a task"
     await remove_namesakes(operator, host)
-    await _resume_if_paused(operator, host, has_moved=host is not origin)
+    await _resume_if_paused(operator, host, may_miss_volumes=may_miss_volumes)
     for manager in managers:
         if manager is not host:
             await join(operator, manager, "Manager")
     await restore_lost_volume(operator)
 
 
-async def _resume_if_paused(operator: Operator, host: Machine, *, has_moved: bool) -> None:
-    """Follow the restore's advice if it has paused the node, whose volumes are on another host."""
+async def _is_bound_to_deleted_volume(operator: Operator, host: Machine) -> bool:
+    """Return whether a removed service's volume was deleted on `host`, but not released."""
+    services = {it.text("Spec.Name") for it in (await operator.get("/services")).items()}
+    volumes = {it.text("Name") for it in (await operator.get("/volumes", host)).items("Volumes")}
+    return any(
+        it.text("Name") not in volumes and it.text("Owner").partition(".")[0] not in services
+        for it in (await operator.get("/hivewire/volume-bindings")).items()
+        if it.text("Node") == host.name
+    )
+
+
+async def _resume_if_paused(operator: Operator, host: Machine, *, may_miss_volumes: bool) -> None:
+    """Follow the restore's advice if it has paused the node, because its volumes are not there."""
     path = f"/nodes/{host}"
     if VOLUMES_MISSING_LABEL in (await operator.get(path)).fields("Spec.Labels"):
-        assert has_moved, f"{host} misses volumes, although it is restored on its own host"
+        assert may_miss_volumes, f"{host} misses volumes, although it is restored on its own host"
         operator.note(f"set {host} to active")
         await operator.update(path, {"Availability": "active"})
 
