@@ -286,6 +286,7 @@ class _Loader:
                 (self._checked(it, variables) for it in documents),
                 YamlNode({}, Location(path, 0)),
             )
+            tree = _with_required_dependencies(tree)
         bases = tree.at("services").entries()
         if service.path.startswith("jobs."):
             bases = {**tree.at("jobs").entries(), **bases}
@@ -317,6 +318,26 @@ def _with_defaults(service: YamlNode, directory: str, variables: Mapping[str, st
         inherited = {k: it.with_value(variables.get(k)) for k, it in own.items() if it.is_null}
         entries["environment"] = service.at("environment").with_value(own | inherited)
     return service.with_value(entries)
+
+
+def _with_required_dependencies(tree: YamlNode) -> YamlNode:
+    """Spell out the default `required: true` in `depends_on`.
+
+    Compose does this only in a file that `extends` names, and before it merges the services there.
+    The default then overrides an earlier `required: false`.
+    """
+    services = dict(tree.at("services").entries())
+    for name, service in services.items():
+        dependencies = service.at("depends_on")
+        if isinstance(dependencies.value, dict):  # `merge` expands the list form
+            explicit = {
+                target: it.with_value({"required": it.with_value(True)} | it.entries())
+                for target, it in dependencies.value.items()
+                if not it.tag
+            }
+            depends_on = dependencies.with_value(dependencies.value | explicit)
+            services[name] = service.with_value(service.entries() | {"depends_on": depends_on})
+    return tree.with_value(tree.entries() | {"services": tree.at("services").with_value(services)})
 
 
 def _base_name(extends: YamlNode) -> YamlNode:

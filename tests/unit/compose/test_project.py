@@ -152,6 +152,22 @@ services:
     assert "debug" in project(files, profiles=("dev",)).services
 
 
+@pytest.mark.parametrize(("own_file", "is_required"), [("a.yml", False), ("base.yml", True)])
+def test_dependency_is_required_by_default_only_in_an_extended_file(
+    own_file: str, *, is_required: bool
+) -> None:
+    """As in Compose 5.5."""
+    services = """
+services:
+  db: {image: d}
+  root: {image: r, depends_on: {db: {condition: service_healthy, required: false}}}
+  base: {extends: root, depends_on: {db: {condition: service_healthy}}}
+"""
+    extends = "base" if own_file == "a.yml" else f"{{file: {own_file}, service: base}}"
+    found = project({"a.yml": f"{services}  web: {{extends: {extends}}}", "base.yml": services})
+    assert service(found, "web")["depends_on"]["db"]["required"] is is_required
+
+
 BILLION = "x: &a [1,1,1,1,1,1,1,1]\n" + "".join(
     f"{after}: &{after} [{','.join([f'*{before}'] * 8)}]\n"
     for before, after in zip("abcdefg", "bcdefgh", strict=True)
