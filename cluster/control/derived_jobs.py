@@ -8,7 +8,7 @@ parent, it interrupts the parent:
 3. The replacements stay pending until the job's task has ended, with any result.
 
 The parent therefore resumes without a client. It also resumes if no node fits the job, or if the
-job waits for a replica on a node that is not ready.
+job waits for a replica on a node that is not ready or has a disk that hangs.
 """
 
 from __future__ import annotations

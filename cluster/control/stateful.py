@@ -27,6 +27,7 @@ from typing import NamedTuple
 from cluster.control.derived_jobs import is_interrupted, rival_tasks
 from cluster.control.slots import is_live, slots_of
 from cluster.model.container import Mount
+from cluster.model.faults import FaultKind
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks, node_name
@@ -485,7 +486,11 @@ class StatefulPlacement:
             return found
 
         # A derived job and its parent write to the same volumes.
-        if found := self._rival_blocker(rivals, running.values()):
+        identity = service.spec.identity if service else None
+        removed_jobs = (
+            it for it in self._leftovers.values() if it.task.service_settings.job_of == identity
+        )
+        if found := self._rival_blocker(rivals, chain(running.values(), removed_jobs)):
             return found
 
         # The service may have been redeployed under another name or in another mode.
@@ -497,8 +502,8 @@ class StatefulPlacement:
                 return _Placed(other, node)
         return None
 
-    def _rival_blocker(self, rivals: list[Task], own: Iterable[_Placed]) -> _Placed | None:
-        """Return the blocker among a service's `rival_tasks`, or among its `own` running tasks."""
+    def _rival_blocker(self, rivals: list[Task], others: Iterable[_Placed]) -> _Placed | None:
+        """Return the blocker among a service's `rival_tasks`, or among `others` that they await."""
         for rival in rivals:
             if rival.node and _may_write(rival):
                 return _Placed(rival, rival.node)
@@ -506,14 +511,17 @@ class StatefulPlacement:
             if found := self._assigned.get(slot_name(rival)):
                 return found
         # A job stops its parent only once, so no replica resumes while the job waits for another.
-        for other in own if rivals else ():
-            if is_interrupted(other.task, rivals) and self._is_ready(other.node):
+        for other in others if rivals else ():
+            if is_interrupted(other.task, rivals) and self._can_stop_tasks(other.node):
                 return other
         return None
 
-    def _is_ready(self, node_id: NodeId) -> bool:
+    def _can_stop_tasks(self, node_id: NodeId) -> bool:
+        """Return whether a node will confirm a stop. No signal ends a call to a disk that hangs."""
         node = self._snapshot.nodes.get(node_id)
-        return node is not None and node.state is NodeState.READY
+        if node is None or node.state is not NodeState.READY:
+            return False
+        return all(it.kind is not FaultKind.STORAGE_HUNG for it in node.description.faults)
 
     @cached_property
     def _nodes(self) -> frozenset[NodeId]:

@@ -78,8 +78,17 @@ def test_job_runs_in_whichever_order_the_tasks_of_its_parent_stop(seed: int, rep
         assert [it.service_name for it in world.tasks() if may_be_running(it)] == ["job"]
 
 
-def test_replica_resumes_while_its_job_waits_for_a_node_that_is_down(world: World) -> None:
-    world.handle(f"{APP} replicas=2\nrun\nnode b state=down\n{JOB} volumes=data\nrun")
+def test_job_runs_after_the_removal_of_the_job_before_it(world: World) -> None:
+    other = JOB.replace("job", "other", 1)
+    world.handle(f"{APP} replicas=2\nrun\n{JOB} volumes=data\nrun\n{other} volumes=data\nrun")
+    assert writers(world, "delete service job") == ["other@a"]
+
+
+@pytest.mark.parametrize("fault", ["state=down", "hung=/data"])
+def test_replica_resumes_while_its_job_waits_for_a_failed_node(world: World, fault: str) -> None:
+    world.handle(f"{APP} replicas=2\nrun\nnode b {fault}\n{JOB} volumes=data")
+    while world.step(is_delayed=lambda it: it.node == "b"):
+        pass
     running = [it for it in world.tasks() if may_be_running(it) and is_live(it)]
     assert [(it.service_name, it.node) for it in running] == [("app", "a")]
 
