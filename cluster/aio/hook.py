@@ -37,5 +37,6 @@ async def run_hook(program: Path, *arguments: str, timeout_s: float) -> str:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(process.wait(), KILL_TIMEOUT_S)
+                async with asyncio.timeout(KILL_TIMEOUT_S):
+                    await process.wait()
     return f"exit status {status}" if status else ""

@@ -23,4 +23,5 @@ async def kill_and_wait(process: asyncio.subprocess.Process) -> None:
     with suppress(ProcessLookupError):
         process.kill()
     with suppress(TimeoutError):
-        await asyncio.wait_for(read_output(process), KILL_TIMEOUT_S)
+        async with asyncio.timeout(KILL_TIMEOUT_S):
+            await read_output(process)

@@ -115,7 +115,8 @@ class TcpPort:
                 context = self._context(cluster.user_ca, self._backend.membership().address)
                 tls = TlsBridge(tcp, context, None)
                 with _counted(self._handshakes, host, tcp):
-                    certificate = await asyncio.wait_for(tls.handshake(), HANDSHAKE_S)
+                    async with asyncio.timeout(HANDSHAKE_S):
+                        certificate = await tls.handshake()
                 fingerprint = sha256(certificate).digest()
                 with _counted(self._connections, fingerprint.hex(), tcp):
                     await self._serve_http(tls, fingerprint)

@@ -164,10 +164,14 @@ class _Upload:
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the archive, or raise ConflictError if the client stalls."""
+        while chunk := await self._read():
+            self._start += chunk[: MANIFEST_BYTES_MAX - len(self._start)]
+            yield chunk
+
+    async def _read(self) -> bytes:
         try:
-            while chunk := await asyncio.wait_for(self._content.readany(), UPLOAD_IDLE_S):
-                self._start += chunk[: MANIFEST_BYTES_MAX - len(self._start)]
-                yield chunk
+            async with asyncio.timeout(UPLOAD_IDLE_S):
+                return await self._content.readany()
         except TimeoutError as error:
             raise ConflictError(f"the client sent no data for {UPLOAD_IDLE_S:g} s") from error
 

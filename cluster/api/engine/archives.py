@@ -152,6 +152,7 @@ async def _running(pid: int, verb: Verb, path: str) -> AsyncGenerator[_Archiver]
             if verb != "pack" and process.stdin is not None:
                 process.stdin.close()
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(process.wait(), CLEANUP_S)
+                    async with asyncio.timeout(CLEANUP_S):
+                        await process.wait()
         finally:
             await kill_and_wait(process)

@@ -182,7 +182,8 @@ class _ContainerStreams:
             return
         with contextlib.suppress(TaskRuntimeError, TimeoutError):
             if not self._is_open.is_set():
-                await asyncio.wait_for(self._wait_for_start(), CUT_START_TIMEOUT_S)
+                async with asyncio.timeout(CUT_START_TIMEOUT_S):
+                    await self._wait_for_start()
             console = await self._local.runtime.attach(self._task, is_watching=False)
             await console.close_input()
             await console.close()

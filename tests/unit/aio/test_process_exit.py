@@ -25,6 +25,18 @@ async def test_process_has_exited_when_the_call_returns(program: str) -> None:
     assert process.returncode is not None
 
 
+@pytest.mark.parametrize("iterations", range(8))
+async def test_cancellation_is_not_lost_when_the_process_has_exited(iterations: int) -> None:
+    process = await asyncio.create_subprocess_exec("true", stdout=PIPE)
+    await process.communicate()
+    async with TaskGroup() as group:
+        waiting = group.create_task(kill_and_wait(process))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        was_running = waiting.cancel()
+    assert waiting.cancelled() == was_running
+
+
 async def test_wait_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A child that keeps the pipe open stands in for a call to a disk that hangs."""
     monkeypatch.setattr(process_exit, "KILL_TIMEOUT_S", 0.01)
