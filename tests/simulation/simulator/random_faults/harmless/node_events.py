@@ -73,7 +73,10 @@ async def reboot(cluster: HarmlessCluster) -> None:
     names_machine = _names([machine])
 
     def is_true(problem: Problem) -> bool:
-        return names_machine(problem) or (problem.subject == "service db" and has_database(machine))
+        is_database = problem.subject == "service db" and has_database(machine)
+        # A scheduled run is not retried, so it has failed if its host shuts down.
+        is_stopped_run = problem.kind == "job-failed" and problem.text.endswith("it was stopped")
+        return names_machine(problem) or is_database or is_stopped_run
 
     effects = Effects(
         may_elect=machine.is_leader,
