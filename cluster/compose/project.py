@@ -331,9 +331,9 @@ def _with_required_dependencies(tree: YamlNode) -> YamlNode:
         dependencies = service.at("depends_on")
         if isinstance(dependencies.value, dict):  # `merge` expands the list form
             explicit = {
-                target: it.with_value({"required": it.with_value(True)} | it.entries())
-                for target, it in dependencies.value.items()
-                if not it.tag
+                target: node.with_value({"required": node.with_value(True)} | node.entries())
+                for target, node in dependencies.value.items()
+                if not node.tag
             }
             depends_on = dependencies.with_value(dependencies.value | explicit)
             services[name] = service.with_value(service.entries() | {"depends_on": depends_on})

@@ -488,7 +488,9 @@ class StatefulPlacement:
         # A derived job and its parent write to the same volumes.
         identity = service.spec.identity if service else None
         removed_jobs = (
-            it for it in self._leftovers.values() if it.task.service_settings.job_of == identity
+            leftover
+            for leftover in self._leftovers.values()
+            if leftover.task.service_settings.job_of == identity
         )
         if found := self._rival_blocker(rivals, chain(running.values(), removed_jobs)):
             return found
