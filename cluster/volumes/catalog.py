@@ -343,11 +343,13 @@ class Catalog:
             self._check_current(one)
         held = {use.target: use for use in self._uses.get(task, ())}
         uses = [self._use(one, held.get(one.target)) for one in requested]
-        if uses != self._uses.get(task, []):
+        new = self._with_data(uses) - self._expected
+        # An interrupted call may have recorded the uses, but not yet created the directories.
+        if new or uses != self._uses.get(task, []):
             self._uses[task] = uses
             self.save()
         self.record_external(requested)
-        if new := self._with_data(uses) - self._expected:  # only now do their directories exist
+        if new:  # only now do their directories exist
             self._expected |= new
             self.save()
         return {use.target: self._volumes[use.volume] for use in uses}
@@ -689,3 +691,5 @@ class Catalog:
             if not view.exists(name) and not view.impostor(name):
                 data.mkdir(mode=DIRECTORY_MODE, parents=True)
                 data.chmod(DIRECTORY_MODE)  # regardless of the umask
+                sync_directory(data.parent)  # otherwise a power loss could make it count as lost
+                sync_directory(self.directory)

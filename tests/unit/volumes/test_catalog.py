@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import subprocess
@@ -106,6 +107,37 @@ def test_completed_operations_survive_kill(tmp_path: Path) -> None:
     for number, volume in found.items():
         if number in made:
             assert (catalog.data(volume.name) / "file").read_text() == number
+
+
+@pytest.mark.parametrize("is_restarted", [True, False])
+def test_volume_is_not_lost_if_its_first_attachment_is_interrupted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_restarted: bool
+) -> None:
+    catalog, requests = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
+    make_directory = Path.mkdir
+
+    def fail_for_volumes(path: Path, mode: int = 0o777, **options: bool) -> None:
+        if path.name == "_data":
+            raise OSError(errno.ENOSPC, "No space left on device")
+        make_directory(path, mode, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "mkdir", fail_for_volumes)
+        with pytest.raises(OSError, match="No space"):
+            catalog.attach("task", requests)
+
+    catalog = open_catalog(tmp_path) if is_restarted else catalog
+    catalog.attach("task", requests)
+    assert catalog.data("db").is_dir()
+
+
+def test_directory_of_an_attached_volume_survives_power_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced, catalog = SyncedFiles(monkeypatch), open_catalog(tmp_path)
+    catalog.attach("task", [VolumeRequest("/data", "db")])
+    assert synced.exists(catalog.data("db"))
+    assert synced.exists(catalog.data("db").parent)
 
 
 def test_installed_volume_survives_power_loss(
