@@ -38,11 +38,11 @@ TASKS_PER_ROUND = 4 * REPLICAS
 TIMEOUT_S = 180.0
 COMPARED_CYCLES = 3
 """The last cycles, in which a figure must rise to be marked. Caches fill during the first one."""
-BOUNDED_PER_TASK = {"_anonymous_kib": 0.1, "_state_bytes": 1.0}
+BOUNDED_PER_TASK = {"_anonymous_kib": 0.1, "_state_bytes": 1.0, "_conntrack_entries": 0.01}
 """Growth per task that is not marked, by the suffix of a figure's name.
 
 CPython keeps up to 2,000 freed tuples of each length, which takes days of churn. Counters in the
-state gain digits.
+state gain digits. Conntrack entries expire, so their number varies with the pace of the rounds.
 """
 _POLL_S = 0.5
 _PERMANENT = "permanent"
