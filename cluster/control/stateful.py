@@ -486,14 +486,14 @@ class StatefulPlacement:
             return found
 
         # A derived job and its parent write to the same volumes.
-        identity = service.spec.identity if service else None
-        removed_jobs = (
-            leftover
-            for leftover in self._leftovers.values()
-            if leftover.task.service_settings.job_of == identity
-        )
-        if found := self._rival_blocker(rivals, chain(running.values(), removed_jobs)):
-            return found
+        if service and rivals:
+            removed_jobs = (
+                leftover
+                for leftover in self._leftovers.values()
+                if leftover.task.service_settings.job_of == service.spec.identity
+            )
+            if found := self._rival_blocker(rivals, chain(running.values(), removed_jobs)):
+                return found
 
         # The service may have been redeployed under another name or in another mode.
         volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
@@ -513,7 +513,7 @@ class StatefulPlacement:
             if found := self._assigned.get(slot_name(rival)):
                 return found
         # A job stops its parent only once, so no replica resumes while the job waits for another.
-        for other in others if rivals else ():
+        for other in others:
             if is_interrupted(other.task, rivals) and self._can_stop_tasks(other.node):
                 return other
         return None
