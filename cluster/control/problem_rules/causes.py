@@ -59,6 +59,8 @@ RELATIONS = (
     Relation((*BREAKS_LINKS, "node-down"), LINK_CHECKS),
     Relation((*_SILENT, "daemon-stopped"), ["manager-unreachable"]),
     Relation((*_SILENT, "no-report"), _LOST_WITH_NODE),
+    # The run may have ended without a report, and its log cannot be read.
+    Relation(_ABSENT, ["job-overdue"]),
     # A check has measured the details, for which the problem's remedy refers to `doctor`.
     Relation([SESSION_CHECK], ["no-manager"]),
     Relation(["gossip"], ("node-unreachable", "managers")),

@@ -234,7 +234,7 @@ def _run_problems(
         waiting = _of_service("job-stuck", job, task.status.reason, error=task.status.error)
         yield replace(waiting, origins=(_origin(task),))
     elif runs.has_overrun:
-        yield _of_service("job-overdue", job)
+        yield replace(_of_service("job-overdue", job), origins=(_origin(task),))
 
 
 def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Iterator[Problem]:

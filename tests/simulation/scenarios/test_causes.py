@@ -44,6 +44,21 @@ def test_unplugged_worker_is_one_finding(world: World) -> None:
 
 
 @simulated
+def test_stopped_daemon_explains_the_skipped_run_of_its_job(world: World) -> None:
+    """The run may have ended, and its log cannot be read."""
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1, w1 = cluster.nodes
+    job = "{image: alpine, command: sleep 20, triggers: {schedule: ['* * * * *']}}"
+    with cluster.scheduling_only_on("w1"):
+        m1.hivewire("stack deploy --detach -c - shop", stdin=f"jobs: {{backup: {job}}}")
+        wait_until("the job runs", w1.has_task_processes)
+    w1.stop_daemon()
+    with remedied(m1, "job-overdue", "Start or unlock the daemon on w1"):
+        assert only_cause(m1) == ("daemon-stopped", {"gossip", "job-overdue"})
+        w1.start_daemon()
+
+
+@simulated
 def test_unplugged_one_of_three_managers_is_one_finding(world: World) -> None:
     unplug_and_remove_last_node(shop(world, managers=3, workers=0))
 

@@ -16,6 +16,7 @@ from tests.simulation.simulator.random_faults.observations import (
     has_database,
     is_web,
     latest_state,
+    node_of,
     processes,
 )
 
@@ -53,10 +54,19 @@ async def pause_all_daemons(cluster: HarmlessCluster) -> None:
 async def restart_daemon(cluster: HarmlessCluster) -> None:
     machine = _choose_machine(cluster)
     duration_s = cluster.rng.uniform(*cluster.rng.choice(RESTART_TIMES_S))
+    names_machine = _names([machine])
+    node = node_of(machine, latest_state(cluster.machines))
+    assert node is not None
+
+    def is_true(problem: Problem) -> bool:
+        # Without a daemon, nothing reports the end of a scheduled run.
+        is_unreported_run = problem.kind == "job-overdue" and node.id in problem.origins
+        return names_machine(problem) or is_unreported_run
+
     effects = Effects(
         may_elect=machine.is_leader,
         may_end_sessions=True,
-        may_show=_names([machine]),
+        may_show=is_true,
         unavailable=[machine],
         outdated=machine,
     )
