@@ -134,7 +134,8 @@ def diagnose_session(session: ClientStats) -> CheckResult:
     text = (
         f"not connected to any manager; existing tasks keep running: {session.last_error}. Start "
         "or reconnect the managers. If their addresses have changed, run `sudo hivewire swarm join "
-        "ADDRESS` on this node with a new one"
+        "ADDRESS` on this node with a new one. If `hivewire node ls` on a manager no longer lists "
+        "this node, run `sudo hivewire swarm leave --force` here, and join again"
     )
     return "managers", Severity.ERROR, text
 

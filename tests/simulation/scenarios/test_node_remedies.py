@@ -119,6 +119,23 @@ def test_control_port_is_opened(world: World) -> None:
     assert_recovered(cluster)
 
 
+@pytest.mark.remedy("no-manager", "doctor/managers")
+@simulated
+def test_node_that_missed_its_removal_and_a_ca_rotation_joins_again(world: World) -> None:
+    """It cannot authenticate any manager, so none can tell it that it was removed."""
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    m1, w1 = cluster.nodes
+    w1.power_off()
+    m1.hivewire("node rm --force w1")
+    m1.hivewire("swarm ca --rotate")
+    w1.power_on()
+    with remedied(w1, "no-manager", "invalid certificate") as remedy:
+        assert "w1" not in remedy.run(m1, "node ls")
+        remedy.run(w1, "swarm leave")
+        join(w1, m1)
+    assert_recovered(cluster)
+
+
 @pytest.mark.remedy("vxlan-broken", "wireguard-broken", "link-broken")
 @simulated
 def test_link_is_repaired(world: World) -> None:

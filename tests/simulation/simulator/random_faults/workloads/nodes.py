@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from tests.simulation.simulator.machine import Machine
+from tests.simulation.simulator.random_faults.observations import latest_state
 from tests.simulation.simulator.random_faults.workloads.operator import (
     NODE_IS_GONE,
     FaultError,
@@ -69,6 +70,7 @@ async def replace_node(operator: Operator) -> None:
 async def check_replacement(operator: Operator, worker: Machine, *, has_left: bool) -> None:
     path = f"/nodes/{(await operator.call('GET', f'/nodes/{worker}')).text('ID')}"
     operator.note(f"remove {worker}, which {'leaves first' if has_left else 'has not left'}")
+    known_root = _root_certificate(operator)
     if has_left:
         await leave(operator, worker)
         await asyncio.sleep(operator.rng.uniform(0, 5))
@@ -79,12 +81,20 @@ async def check_replacement(operator: Operator, worker: Machine, *, has_left: bo
 
         async def knows_its_removal() -> bool:
             info = await operator.call("GET", "/info", machine=worker)
-            return "was removed" in info.text("Swarm.Error") and not worker.runtime.running()
+            error = info.text("Swarm.Error")
+            # A node that has missed a CA rotation can believe no manager, and `doctor` says why.
+            is_locked_out = _root_certificate(operator) != known_root and "certificate" in error
+            return is_locked_out or ("was removed" in error and not worker.runtime.running())
 
         await operator.expect(f"{worker} stops its tasks, and says why", knows_its_removal)
         await leave(operator, worker)
     await join(operator, worker, "Worker")
     await restore_lost_volume(operator)
+
+
+def _root_certificate(operator: Operator) -> bytes | None:
+    cluster = latest_state(operator.machines).cluster
+    return None if cluster is None else cluster.ca_certificate
 
 
 async def _is_removed_without_force(operator: Operator, path: str) -> bool:
