@@ -309,22 +309,30 @@ def with_prefix(address: str, network_id: NetworkId, snapshot: Snapshot) -> str:
     return f"{address}/{network.subnet_of(address).subnet.partition('/')[2]}"
 
 
-def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
+def service_statuses(snapshot: Snapshot, unreachable: frozenset[str]) -> dict[ServiceId, Json]:
     """Return the running, desired and completed task counts of every service, by service ID.
 
-    Unlike in Docker, a replica counts as running only while it accepts traffic. Tasks on a node
-    that is down do not count either, because they are being replaced. With `hivewire.ready`, no
-    replica counts unless one is ready, so that Docker's clients show the outage too.
+    Unlike in Docker, a replica counts as running only while it accepts traffic. With
+    `hivewire.ready`, no replica counts unless one is ready, so that Docker's clients show the
+    outage too.
+
+    Args:
+        snapshot: The cluster state.
+        unreachable: The result of `unreachable_nodes`. The problems report the tasks of these nodes
+            as lost, so they count as neither running nor ready.
     """
     up = {n.id for n in snapshot.nodes.values() if n.state is not NodeState.DOWN}
+    reachable = up - unreachable
     jobs = {it.id for it in snapshot.services.values() if it.spec.mode.is_job}
 
     def is_running(task: Task) -> bool:
+        if task.node not in reachable:
+            return False
         if task.service in jobs:
             return task.status.state is TaskState.RUNNING
         return accepts_traffic(task)
 
-    running = Counter(t.service for t in snapshot.tasks.values() if t.node in up and is_running(t))
+    running = Counter(t.service for t in snapshot.tasks.values() if is_running(t))
     places = {
         (t.service, t.node)
         for t in snapshot.tasks.values()
@@ -357,7 +365,7 @@ def service_statuses(snapshot: Snapshot) -> dict[ServiceId, Json]:
         if not service.spec.settings.ready_command:
             return {}
         tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-        ready = [task for task in tasks if task.node in up and is_ready(task)]
+        ready = [task for task in tasks if task.node in reachable and is_ready(task)]
         stale = sum(has_stale_readiness(task, snapshot) for task in ready)
         return {
             "RunningTasks": running[service.id] if ready else 0,

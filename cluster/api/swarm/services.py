@@ -62,6 +62,7 @@ from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
 from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
 from cluster.api.swarm.registries import registry_auth
 from cluster.control.history_gaps import complete_since
+from cluster.control.problem_rules.observations import unreachable_nodes
 from cluster.control.problems import find_problems
 from cluster.images.peers.holdings import complete_images
 from cluster.images.spares import SpareStore
@@ -165,9 +166,12 @@ async def list_services(backend: StoreAndLocal, request: web.Request) -> web.Res
     """Handle `GET /services`: list the services that match the filters."""
     filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
     snapshot = await fresh_snapshot(backend)
-    statuses = service_statuses(snapshot) if query_flag(request, "status") else {}
     now = backend.now()
-    problems = by_object(find_problems(snapshot, observe(backend, snapshot)) if statuses else ())
+    statuses, problems = {}, by_object(())
+    if query_flag(request, "status"):
+        seen = observe(backend, snapshot)
+        statuses = service_statuses(snapshot, unreachable_nodes(snapshot, seen.silent))
+        problems = by_object(find_problems(snapshot, seen))
 
     def describe(service: Service) -> Json:
         view = service_view(service, snapshot, now, status=statuses.get(service.id))

@@ -202,6 +202,20 @@ def test_frozen_result_yields_to_a_current_one_and_is_shown_as_stale(world: Worl
 
 
 @simulated
+def test_primary_that_is_reported_as_lost_is_not_counted_as_ready(world: World) -> None:
+    db = Database(world, workers=2)
+    db.promote(db.on["w1"])
+    time.sleep(REPORT_S)
+    db.cluster["w1"].power_off()
+    until = time.monotonic() + 60
+    while "node-unreachable" not in dict(findings(db.m1)):
+        assert time.monotonic() < until
+        time.sleep(0.2)
+    assert "0/3 (0 ready)" in db.m1.hivewire("service ls")
+    assert "Down" not in db.m1.hivewire("node ls")
+
+
+@simulated
 def test_process_that_restarts_in_place_is_not_ready(world: World) -> None:
     db = Database(world, workers=1, options=f"--label {LABEL} --restart-delay 1s")
     primary, runtime = db.on["w1"], world.machines["w1"].runtime

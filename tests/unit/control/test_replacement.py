@@ -173,7 +173,7 @@ def test_absent_database_is_pending_and_not_counted_as_running() -> None:
     cluster = Cluster("volumes=data")
     cluster.wait(1, dead="a")
     assert "volume data is on node a, which is down" in cluster.tasks()[-1].status.error
-    [status] = service_statuses(cluster.snapshot).values()
+    [status] = service_statuses(cluster.snapshot, frozenset()).values()
     assert (status["RunningTasks"], status["DesiredTasks"]) == (0, 1)
 
 
