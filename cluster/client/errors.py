@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from typing import IO, Any
 
 import click
@@ -60,12 +60,15 @@ def without_grpc_status(message: str) -> str:
     return _GRPC_STATUS.sub("", message)
 
 
-def for_each(names: Iterable[str], action: Callable[[str], object]) -> None:
+def for_each(names: Collection[str], action: Callable[[str], object]) -> None:
     """Call `action` with each name, continuing after API errors.
 
     Raises:
-        CliError: After the last name, if any request was rejected. It lists every error.
+        CliError: Before any call, if a name is empty. Otherwise after the last name, if any
+            request was rejected, with every error.
     """
+    if "" in names:
+        raise CliError("a name is empty: check the variables in the command")
     failures: list[str] = []
     for name in names:
         try:

@@ -171,7 +171,8 @@ def _decide_removal(
         if node.state is not NodeState.DOWN or not is_forced:
             raise FailedPreconditionError(
                 f"node {node.id} is a cluster manager and is a member of the raft cluster. It "
-                "must be demoted to worker before removal"
+                "must be demoted to worker before removal. If its host is gone for good, wait "
+                "until `hivewire node ls` shows it as Down, and remove it with --force"
             )
         check_demotion(snapshot, raft, node.id)
     if node.state is not NodeState.DOWN and not is_forced:
