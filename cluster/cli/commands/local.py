@@ -99,8 +99,8 @@ def up(
     if not is_host_writable:
         user = "`nobody` (or the `--user` of their service)" if os.geteuid() == 0 else "you"
         echo(
-            f"Tasks of the `host` image run as {user} and cannot modify host files; see "
-            "`--host-writable`."
+            f"Tasks of the `host` image run as {user}.\n"
+            "They cannot modify host files; see `--host-writable`."
         )
 
 
