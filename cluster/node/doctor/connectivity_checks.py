@@ -184,8 +184,8 @@ def diagnose_stream(node: NodeInfo, *, is_open: bool) -> list[CheckResult]:
     if is_open:
         return []
     text = (
-        "gossip port does not accept TCP connections. On that host, "
-        f"{_firewall_hint(node, 'tcp', node.gossip_port)}"
+        "gossip port does not accept TCP connections. Check that its host is running. "
+        f"On that host, {_firewall_hint(node, 'tcp', node.gossip_port)}"
     )
     return [("gossip", Severity.ERROR, text)]
 
@@ -219,8 +219,9 @@ def diagnose_path(
     else:
         text = (
             "no reply through the VXLAN tunnel, so overlay networks and published ports cannot "
-            f"reach this node. On both hosts, {_firewall_hint(node, 'udp', port)}, and allow ICMP "
-            "echo. `sudo hivewire doctor` on that host may identify the rule that drops the packets"
+            "reach this node. Check that its host is running. On both hosts, "
+            f"{_firewall_hint(node, 'udp', port)}, and allow ICMP echo. `sudo hivewire doctor` on "
+            "that host may identify the rule that drops the packets"
         )
     return [("data", Severity.ERROR, text)]
 
