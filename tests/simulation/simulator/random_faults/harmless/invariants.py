@@ -153,6 +153,9 @@ class HarmlessInvariants:
         for machine, problem in shown:
             if problem.kind != "no-leader" and machine in outdated.intersection(self._rebooting()):
                 continue
+            # A manager that starts, or that was just removed from Raft, has no connections itself.
+            if problem.kind == "manager-unreachable" and not self.is_available(machine):
+                continue
             is_true = any(it.may_show(problem) for it in self._effects)
             is_true |= problem.kind == "no-leader" and any(it.may_elect for it in self._effects)
             assert is_true, f"{machine} shows {problem.kind} without a reason: {problem.text}"
