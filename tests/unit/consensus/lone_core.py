@@ -79,6 +79,8 @@ class LoneCore:
         self.peers: dict[str, Member] = {}
         self.live_hosts: set[str] = set()
         """The peers whose hosts acknowledge data."""
+        self.queued_bytes: dict[str, int] = {}
+        """The size of the send queue to each peer. It is empty by default."""
         self.jobs: list[Callable[[], None]] = []
         previous, last = BOOTSTRAP_LOG
         state = Sessions(Echo(), sessions_max=8).dump()()
@@ -123,8 +125,8 @@ class LoneCore:
     def is_connected(self, node_id: str) -> bool:
         return node_id in self.peers
 
-    def waiting_bytes(self, node_id: str) -> int:  # noqa: ARG002
-        return 0
+    def waiting_bytes(self, node_id: str) -> int:
+        return self.queued_bytes.get(node_id, 0)
 
     def unacknowledged_s(self, node_id: str) -> float:
         return 0.0 if node_id in self.live_hosts else math.inf

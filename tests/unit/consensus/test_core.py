@@ -24,8 +24,8 @@ from cluster.consensus.messages import (
 )
 from cluster.consensus.raft import majority_index
 from cluster.consensus.sessions import ApplyResult, Sessions
-from cluster.consensus.storage.snapshots import Snapshot, encode_image, remove_all
-from tests.unit.consensus.lone_core import MEMBERS, Echo, LoneCore, no_ops
+from cluster.consensus.storage.snapshots import Snapshot, SnapshotStore, encode_image, remove_all
+from tests.unit.consensus.lone_core import KEY, MEMBERS, Echo, LoneCore, no_ops
 
 N3 = Member("n3", "host3", 2377, "disk3")
 
@@ -176,6 +176,25 @@ def test_conflict_with_committed_entry_is_a_safety_violation(lone: LoneCore) -> 
 
     with pytest.raises(SafetyViolationError):
         lone.append(7, (3, 5), (NO_OP, 4, 7))
+    with pytest.raises(SafetyViolationError):
+        lone.append(7, (4, 6))
+    assert lone.wal.entries_from(3) == list(no_ops(3, 4, 5))
+
+
+def test_mismatch_in_the_term_of_the_snapshot_stops_at_the_commit_index(lone: LoneCore) -> None:
+    lone.deliver("n1", chunk(snapshot_at(10, 5), 10, 5))
+    lone.append(5, (10, 5), *no_ops(11, 3, 5))
+    lone.take(AppendReply)
+
+    lone.append(7, (13, 6))
+
+    assert lone.take(AppendReply) == [AppendReply(7, 11, reset=True, success=False)]
+
+
+def test_sender_of_a_snapshot_is_followed_as_the_leader(lone: LoneCore) -> None:
+    lone.deliver("n1", chunk(snapshot_at(10, 5), 10, 5, end=10))
+
+    assert (lone.core.leader_id, lone.core.term) == ("n1", 5)
 
 
 def test_two_leaders_in_a_term_are_a_violation(lone: LoneCore) -> None:
@@ -770,3 +789,93 @@ def test_start_fails_when_entries_after_the_snapshot_are_missing(lone: LoneCore)
 
     with pytest.raises(StorageError, match="missing entries"):
         lone.boot()
+
+
+def test_leader_steps_down_when_a_reply_has_a_newer_term(lone: LoneCore) -> None:
+    term = lone.lead()
+
+    lone.deliver("n2", AppendReply(term + 1, 3, reset=False, success=True))
+
+    assert (lone.core.is_leader, lone.core.term) == (False, term + 1)
+
+
+def test_reply_to_a_leader_that_has_resigned_commits_nothing(lone: LoneCore) -> None:
+    lone.lead()
+    lone.now += 60
+    lone.tick()
+    assert not lone.core.is_leader
+
+    lone.deliver("n1", AppendReply(lone.core.term, 99, reset=False, success=True))
+    lone.acknowledge("n1", "n2")
+
+    assert lone.wal.commit_index == 2
+
+
+def test_follower_with_a_longer_log_may_wait_for_a_snapshot(lone: LoneCore) -> None:
+    term = lone.lead()
+
+    lone.deliver("n1", AppendReply(term, 99, reset=False, success=False))
+
+    assert (lone.core.is_leader, lone.wal.commit_index) == (True, 2)
+
+
+@pytest.mark.parametrize(("sender", "term"), [("n2", 5), ("n1", 6)])
+def test_read_is_confirmed_only_to_the_leader_of_the_current_term(
+    lone: LoneCore, sender: str, term: int
+) -> None:
+    lone.append(5, (2, 0))
+
+    lone.deliver(sender, ReadProbe(term, 1))
+
+    assert not lone.take(ReadProbeReply)
+
+
+def test_congested_follower_gets_no_entries_until_its_queue_drains(lone: LoneCore) -> None:
+    settled_leader(lone).queued_bytes["n1"] = lone.config.congested_bytes + 1
+
+    lone.submit(NO_OP)
+    assert not lone.take(AppendEntries, "n1")
+
+    lone.queued_bytes.clear()
+    lone.now += 2 * lone.config.heartbeat_s
+    lone.tick()
+    assert any(message.entries for message in lone.take(AppendEntries, "n1"))
+
+
+def test_leaders_next_deadline_includes_the_commit_notice(lone: LoneCore) -> None:
+    settled_leader(lone).submit(NO_OP)
+    lone.acknowledge("n1")
+
+    assert lone.core.next_deadline() <= lone.now + lone.config.commit_notice_s
+
+
+def test_followers_next_deadline_includes_the_ping(lone: LoneCore) -> None:
+    lone.append(5, (2, 0))
+
+    assert lone.core.next_deadline() < lone.now + lone.config.election_timeout_s_min
+
+
+def test_start_fails_when_the_snapshot_conflicts_with_committed_entries(lone: LoneCore) -> None:
+    lone.append(5, (2, 0), *no_ops(3, 20, 5), commit=20)
+    lone.append(5, (22, 5), *no_ops(23, 1, 5), commit=20)
+    store = SnapshotStore(lone.disk, data_key=KEY, chunk_bytes=lone.config.chunk_bytes)
+    state = Sessions(Echo(), sessions_max=8).dump()()
+    store.publish(store.write(Snapshot((NO_OP, 10, 6), (NO_OP, 9, 6), MEMBERS, state)))
+
+    with pytest.raises(StorageError, match="conflicts with the snapshot"):
+        lone.boot()
+
+
+def test_snapshot_transfer_waits_for_a_full_queue_and_restarts_after_a_disconnect(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lone = LoneCore(monkeypatch, config=RaftConfig(chunk_bytes=8))
+    first = lone.core.next_chunk("n1")
+    assert first is not None
+
+    lone.queued_bytes["n1"] = lone.config.snapshot_window_bytes + 1
+    assert lone.core.next_chunk("n1") is None
+
+    lone.queued_bytes.clear()
+    lone.core.disconnected("n1")
+    assert lone.core.next_chunk("n1") == first

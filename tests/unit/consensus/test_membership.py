@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from collections.abc import Callable
 from random import Random
 from unittest.mock import Mock
 
@@ -12,11 +13,18 @@ import pytest
 
 from cluster.aio.task_group import TaskGroup
 from cluster.consensus.driver import Driver
-from cluster.consensus.members import Member, MemberChange, encode_change
+from cluster.consensus.members import NO_OP, Member, MemberChange, encode_change
 from cluster.consensus.membership import Membership
-from cluster.consensus.messages import PeerMessage, RefusalReason, RequestKind, ResponseStatus
+from cluster.consensus.messages import (
+    AppendEntries,
+    PeerMessage,
+    RefusalReason,
+    RequestKind,
+    ResponseStatus,
+    TimeoutNow,
+)
 from cluster.consensus.network.transport import Mesh
-from tests.unit.consensus.lone_core import LoneCore
+from tests.unit.consensus.lone_core import MEMBERS, LoneCore, no_ops
 
 N3 = Member("n3", "host3", 2377, "disk3")
 
@@ -40,8 +48,13 @@ class IgnoredEvents:
         return False
 
 
-async def response_status(lone: LoneCore, kind: RequestKind, payload: bytes) -> ResponseStatus:
-    """Return the status of the leader's response to a request while its peers are idle."""
+async def response_status(
+    lone: LoneCore, kind: RequestKind, payload: bytes, meanwhile: Callable[[], None] | None = None
+) -> ResponseStatus:
+    """Return the status of the leader's response to a request.
+
+    Its peers are idle, except for what `meanwhile` does once the leader has seen the request.
+    """
     membership = Membership(
         node_id="n0",
         core=lone.core,
@@ -58,7 +71,23 @@ async def response_status(lone: LoneCore, kind: RequestKind, payload: bytes) -> 
     async with TaskGroup() as group:
         membership.start(group)
         membership.serve(kind, payload, lambda status, _, __: answer.set_result(status))
+        if meanwhile:
+            asyncio.get_running_loop().call_soon(meanwhile)
         return await answer
+
+
+@pytest.fixture
+def leader(monkeypatch: pytest.MonkeyPatch) -> LoneCore:
+    """Return a leader with a committed log, whose Raft processing only the test advances."""
+
+    def guard(_: Driver, call: Callable[[], None]) -> None:
+        call()
+
+    monkeypatch.setattr(Driver, "guard", guard)
+    lone = LoneCore(monkeypatch)
+    lone.lead()
+    lone.acknowledge("n1", "n2")
+    return lone
 
 
 def _nothing() -> None:
@@ -101,3 +130,92 @@ async def test_removed_manager_cannot_rejoin_with_its_old_disk(
     status = await response_status(lone, RequestKind.ADD_MEMBER, msgspec.msgpack.encode(removed))
 
     assert status is ResponseStatus.DENIED
+
+
+async def test_removal_that_times_out_is_retried_and_may_still_commit(
+    leader: LoneCore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.consensus.membership._CHANGE_S", 0.01)
+
+    status = await response_status(leader, RequestKind.REMOVE_MEMBER, b"n2", leader.tick)
+
+    assert status is ResponseStatus.RETRY
+    leader.acknowledge("n1")
+    assert set(leader.core.voters.applied) == {"n0", "n1"}
+
+
+async def test_removal_that_a_new_leader_overwrites_is_not_reported_as_done(
+    leader: LoneCore,
+) -> None:
+    term, index = leader.core.term, leader.wal.last_index
+
+    def depose() -> None:
+        leader.tick()
+        entries = no_ops(index + 1, 1, term + 1)
+        leader.deliver("n1", AppendEntries(term + 1, index + 1, index, term, entries))
+
+    status = await response_status(leader, RequestKind.REMOVE_MEMBER, b"n2", depose)
+
+    assert status is ResponseStatus.RETRY
+    assert set(leader.core.voters.members) == {"n0", "n1", "n2"}
+
+
+async def test_change_behind_another_one_in_the_same_round_is_denied(leader: LoneCore) -> None:
+    leader.core.change_members(MemberChange("add", N3), Mock())
+
+    status = await response_status(leader, RequestKind.REMOVE_MEMBER, b"n2", leader.tick)
+
+    assert status is ResponseStatus.DENIED
+    assert "n2" in leader.core.voters.members
+
+
+async def test_leader_hands_over_instead_of_removing_itself(leader: LoneCore) -> None:
+    status = await response_status(leader, RequestKind.REMOVE_MEMBER, b"n0")
+
+    assert status is ResponseStatus.RETRY
+    leader.tick()
+    assert leader.take(TimeoutNow)
+
+
+@pytest.mark.parametrize(
+    ("kind", "payload", "expected"),
+    [
+        (RequestKind.REMOVE_MEMBER, b"n0", ResponseStatus.DENIED),
+        (RequestKind.TRANSFER, b"", ResponseStatus.DONE),
+    ],
+)
+async def test_last_manager_stays_and_keeps_writing(
+    monkeypatch: pytest.MonkeyPatch, kind: RequestKind, payload: bytes, expected: ResponseStatus
+) -> None:
+    lone = LoneCore(monkeypatch, members=MEMBERS[:1])
+    lone.tick()
+
+    assert await response_status(lone, kind, payload) is expected
+    assert lone.submit(NO_OP)
+
+
+async def test_transfer_to_the_leader_does_not_pause_writes(leader: LoneCore) -> None:
+    assert await response_status(leader, RequestKind.TRANSFER, b"n0") is ResponseStatus.DONE
+
+    results = leader.submit(NO_OP)
+    leader.acknowledge("n1")
+
+    assert results
+
+
+async def test_joiner_that_never_connects_is_no_longer_admitted(
+    leader: LoneCore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admitted: set[str] = set()
+
+    def add_candidate(_: Mesh, member: Member) -> None:
+        admitted.add(member.node_id)
+
+    monkeypatch.setattr("cluster.consensus.membership._JOINER_S", 0.01)
+    monkeypatch.setattr(Mesh, "add_candidate", add_candidate)
+    monkeypatch.setattr(Mesh, "remove_candidate", Mock(side_effect=admitted.remove))
+
+    status = await response_status(leader, RequestKind.ADD_MEMBER, msgspec.msgpack.encode(N3))
+
+    assert status is ResponseStatus.DENIED
+    assert not admitted

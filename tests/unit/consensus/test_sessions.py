@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,6 +11,7 @@ from hypothesis import strategies as st
 from cluster.consensus.errors import StorageError
 from cluster.consensus.members import CommandEntry
 from cluster.consensus.sessions import ApplyResult, ApplyStatus, Sessions
+from cluster.model.protocol_level import NewerStateError
 from tests.unit.consensus.managers import Register
 
 
@@ -127,3 +130,36 @@ def test_pending_command_is_not_repeated_after_many_later_ones() -> None:
     sessions.apply(5, CommandEntry(3, 1, 1, b"1"))
 
     assert machine.applied.count(b"1") == 1
+
+
+def test_responses_that_no_client_can_ask_for_are_discarded() -> None:
+    sessions = Sessions(
+        Mock(apply=Mock(return_value=bytes(100)), dump=lambda: bytes), sessions_max=4
+    )
+    sessions.open(3)
+
+    for sequence in range(1, 5000):
+        sessions.apply(4, CommandEntry(3, sequence, sequence, b"x"))
+
+    assert len(sessions.dump()()) < 1000 * 100
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"), [(MemoryError, MemoryError), (NewerStateError, StorageError)]
+)
+def test_failure_of_one_manager_stops_it_instead_of_skipping_the_command(
+    error: type[Exception], raised: type[Exception]
+) -> None:
+    """The other managers apply the command, so the states would differ from then on."""
+    sessions = Sessions(Mock(apply=Mock(side_effect=error)), sessions_max=4)
+    sessions.open(3)
+
+    with pytest.raises(raised):
+        sessions.apply(4, CommandEntry(3, 1, 1, b"x"))
+
+
+def test_snapshot_of_a_newer_release_is_not_skipped() -> None:
+    sessions = Sessions(Mock(restore=Mock(side_effect=NewerStateError)), sessions_max=4)
+
+    with pytest.raises(StorageError):
+        sessions.restore(table()[0].dump()())
