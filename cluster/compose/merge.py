@@ -49,7 +49,7 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
         return earlier
     key = match[1] if (match := _KEY.fullmatch(path)) else ""
     earlier, later = _long_form(earlier, key), _long_form(later, key)
-    if key == "logging" and len({it.at("driver").text() for it in (earlier, later)} - {""}) > 1:
+    if key == "logging" and _is_other_driver(earlier.at("driver"), later.at("driver")):
         return later  # options belong to their driver
     if isinstance(earlier.value, dict) and isinstance(later.value, dict):
         below = dict(earlier.value)
@@ -61,6 +61,11 @@ def merge(earlier: YamlNode, later: YamlNode, path: str = "") -> YamlNode:
     if isinstance(earlier.value, list) and isinstance(later.value, list):
         return later.with_value(_joined(earlier.value, later.value, key))
     return later
+
+
+def _is_other_driver(earlier: YamlNode, later: YamlNode) -> bool:
+    # For a tag, Compose deletes the earlier driver before it compares the two.
+    return not later.tag and len({earlier.text(), later.text()} - {""}) > 1
 
 
 def _joined(earlier: list[YamlNode], later: list[YamlNode], key: str) -> list[YamlNode]:

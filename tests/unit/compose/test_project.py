@@ -122,6 +122,24 @@ services:
     }  # fmt: skip
 
 
+@pytest.mark.parametrize(
+    ("driver", "expected"),
+    [
+        ("local", {"driver": "local"}),
+        ("!override local", {"driver": "local", "options": {"tag": "web"}}),
+        ("!reset local", {"options": {"tag": "web"}}),
+    ],
+)
+def test_another_log_driver_drops_the_options_unless_it_has_a_tag(
+    driver: str, expected: dict[str, object]
+) -> None:
+    files = {
+        "a.yml": "services: {web: {image: a, logging: {driver: syslog, options: {tag: web}}}}",
+        "b.yml": f"services: {{web: {{logging: {{driver: {driver} }}}}}}",
+    }
+    assert service(project(files, "a.yml", "b.yml"), "web")["logging"] == expected
+
+
 def test_extends_include_and_profiles_are_resolved() -> None:
     files = {
         "a.yml": """
