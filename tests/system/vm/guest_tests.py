@@ -41,7 +41,8 @@ def machine_for(suite: str, directory: Path, *, hosts_cluster: bool = False) -> 
 def run_pytest(machine: Machine, path: str, *options: str) -> str:
     """Assert that a file's tests pass in the VM. Print and return their output as it arrives."""
     command = ["timeout", str(RUN_S), sys.executable, "-m", "pytest", "-q", "--timeout=0"]
-    command += ["-p", "no:cacheprovider", path, *options]
+    # The VM sees the host's default directory, whose entries another run may delete meanwhile.
+    command += ["-p", "no:cacheprovider", "--basetemp=/tmp/pytest-in-vm", path, *options]
     name = Path(path).name
     log, status = f"/run/{name}.log", f"/run/{name}.status"
     machine.run(f": >{log}")
