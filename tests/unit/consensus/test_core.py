@@ -879,3 +879,35 @@ def test_snapshot_transfer_waits_for_a_full_queue_and_restarts_after_a_disconnec
     lone.queued_bytes.clear()
     lone.core.disconnected("n1")
     assert lone.core.next_chunk("n1") == first
+
+
+def test_proposal_to_a_follower_is_lost_instead_of_waiting_for_its_next_term(
+    lone: LoneCore,
+) -> None:
+    lone.append(5, (2, 0))
+
+    results = lone.submit(NO_OP)
+
+    assert [result for result, _, _ in results] == [SubmitResult.LOST]
+
+
+def test_restart_keeps_a_commit_index_beyond_the_snapshot(lone: LoneCore) -> None:
+    lone.append(5, (2, 0), *no_ops(3, 4, 5), commit=6)
+    lone.append(5, (6, 5), *no_ops(7, 1, 5), commit=6)
+
+    lone.boot()
+    lone.tick()
+
+    assert lone.core.applied_index == 6
+
+
+def test_deposed_leader_waits_for_its_successor_before_it_campaigns(lone: LoneCore) -> None:
+    term = lone.lead()
+    for _ in range(5):
+        lone.now += 1
+        lone.acknowledge("n1", "n2")
+    lone.sent.clear()
+
+    lone.deliver("n2", NewerTerm(term + 1))
+
+    assert not lone.take(PreVoteRequest)
