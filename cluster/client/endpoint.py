@@ -141,13 +141,11 @@ class Endpoint:
             return f"({error.strerror}). {_permission_remedy(Path(self._path))}"
         if self._tls is None:
             return (
-                f"({error.strerror}). Is the daemon running?\n"
-                "To use an existing cluster, unset DOCKER_HOST, and add a context for a manager:\n"
-                "  hivewire context create NAME ssh://USER@HOST\n"
-                "To create a cluster:\n"
-                "  hivewire machine init USER@HOST\n"
-                "To list the sockets of a local cluster, for DOCKER_HOST:\n"
-                "  hivewire local status --dir DIR"
+                f"({error.strerror}). Is the daemon running? Set DOCKER_HOST to select a daemon, "
+                "or unset it to use your context. Connect to an existing cluster with `hivewire "
+                "context create NAME ssh://USER@HOST`, or create one with `hivewire machine init "
+                "USER@HOST`. `hivewire local status --dir DIR` lists the sockets of a local "
+                "cluster."
             )
         return self._explain_tcp(error)
 
