@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cluster.client.errors import EXIT_INTERRUPTED, CliError
+from cluster.client.errors import EXIT_INTERRUPTED, CliError, reject_empty
 from cluster.model.version import VERSION
 from cluster.terminal.go_flags import translate_flags
 
@@ -187,6 +187,7 @@ class _Commands(click.Group):
     "-H",
     "--host",
     default="",
+    callback=reject_empty,
     metavar="URL",
     help="Daemon to connect to: unix://PATH, ssh://[USER@]HOST[:PORT][/SOCKET] or "
     "tcp://HOST:PORT. Defaults to HIVEWIRE_HOST, DOCKER_HOST, the default context or the local "
@@ -196,6 +197,7 @@ class _Commands(click.Group):
     "-c",
     "--context",
     default="",
+    callback=reject_empty,
     metavar="NAME",
     help="Saved context or Docker context to connect with. Defaults to HIVEWIRE_CONTEXT, "
     "DOCKER_CONTEXT or the choice of `hivewire context use`.",

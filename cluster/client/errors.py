@@ -60,6 +60,20 @@ def without_grpc_status(message: str) -> str:
     return _GRPC_STATUS.sub("", message)
 
 
+def reject_empty(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    """Return the value of a parameter that selects a command's target. For click's `callback`.
+
+    An unset shell variable expands to an empty value, which must not select the default target.
+
+    Raises:
+        click.BadParameter: If the command line has an empty value.
+    """
+    source = context.get_parameter_source(parameter.name or "")
+    if not value and source is click.ParameterSource.COMMANDLINE:
+        raise click.BadParameter("the value is empty: check the variables in the command")
+    return value
+
+
 def for_each(names: Collection[str], action: Callable[[str], object]) -> None:
     """Call `action` with each name, continuing after API errors.
 

@@ -18,7 +18,7 @@ import click
 
 from cluster.cli.completion import names_of
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each
+from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each, reject_empty
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_size
@@ -52,6 +52,7 @@ _source_option = click.option(
     "--from",
     "source",
     default="",
+    callback=reject_empty,
     metavar="NODE",
     help="Node that has the volume now. Required if several nodes have one with this name.",
 )
@@ -341,6 +342,7 @@ def _with_progress(
 @click.option(
     "--node",
     default="",
+    callback=reject_empty,
     help="Name or ID of the node. Required if the volume is bound to several nodes.",
 )
 @click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
@@ -420,6 +422,7 @@ def _row(item: JsonObject) -> dict[str, str]:
 @click.option(
     "--node",
     default="",
+    callback=reject_empty,
     help="Create the volume on this node instead of the current one. Requires a manager.",
 )
 def create(
@@ -471,6 +474,7 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 @click.option(
     "--node",
     default="",
+    callback=reject_empty,
     help="Remove the volumes from this node instead of the current one. Requires a manager.",
 )
 @click.option(

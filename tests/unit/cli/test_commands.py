@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import shlex
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -327,6 +329,28 @@ async def test_volume_commands_create_list_prune_and_remove(outside: Shell, tmp_
     assert "no such volume" in await outside.run("volume", "rm", "db", code=1)
     await outside.run("volume", "rm", "-f", "db")
     store.close()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "volume rm --node '' db",
+        "volume create --node '' other",
+        "volume release --force --node '' db",
+        "volume restore --force --from '' --node n1 db",
+        "--context '' volume rm db",
+        "--host '' volume rm db",
+        "stack deploy ''",
+    ],
+)
+async def test_command_changes_nothing_when_an_unset_variable_names_its_target(
+    shell: Shell, tmp_path: Path, command: str
+) -> None:
+    with closing(VolumeStore(tmp_path, shell.backend.now)) as store:
+        shell.backend.volumes = store
+        await shell.run("volume", "create", "db")
+        assert "the value is empty" in await shell.run(*shlex.split(command), code=2)
+        assert await shell.run("volume", "ls", "--quiet") == "db\n"
 
 
 @pytest.mark.parametrize("kind", ["secret", "config"])
