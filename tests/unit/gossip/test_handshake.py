@@ -8,7 +8,10 @@ import pytest
 
 from gossip.messages import (
     INDIRECT,
+    LEFT_KEY,
+    NODES,
     Ack,
+    Address,
     Digest,
     DigestStage,
     Hello,
@@ -21,6 +24,7 @@ from tests.unit.gossip.insider import Insider
 from tests.unit.gossip.pair import (
     address,
     exchange,
+    listed,
     make_protocol,
     meet,
     member,
@@ -237,3 +241,79 @@ def test_member_cannot_direct_a_flood_of_hellos_at_a_third_party() -> None:
         count += sum(to == ELSEWHERE for _, to in a.datagrams_to_send())
 
     assert 0 < count < 1100
+
+
+def test_handshakes_start_in_batches_however_often_the_member_list_is_set() -> None:
+    a = make_protocol("a")
+    for _ in range(3):
+        a.set_members(listed(f"n{number}" for number in range(100)), now=0.0)
+    batches: list[int] = []
+    for now in (0.0, 0.03):
+        a.handle_timer(now=now)
+        batches.append(len(a.datagrams_to_send()))
+
+    assert batches == [64, 36]
+
+
+def test_hellos_are_rate_limited_when_packets_of_many_members_are_replayed() -> None:
+    a, names = make_protocol("a"), [f"n{number}" for number in range(1100)]
+    a.set_members(listed(names), now=0.0)
+    for name in names:
+        Insider(name).send(a, Ack(1), now=0.0, source=ELSEWHERE)
+
+    assert len(a.datagrams_to_send()) == 1000
+
+
+def _challenged_at(z: Insider, protocol: SimProtocol) -> list[Address]:
+    return [to for it, to in z.received(protocol) if isinstance(it, Hello) and it.challenge]
+
+
+def test_challenge_in_flight_is_repeated_for_a_hello_from_another_address() -> None:
+    """The listed address, to which it was sent, may be unreachable."""
+    a, z = make_protocol("a", "z"), Insider()
+    a.handle_timer(now=0.0)
+    assert _challenged_at(z, a) == [address("z")]
+    z.send(a, z.hello(challenge=9), now=0.001, source=ELSEWHERE)
+
+    assert _challenged_at(z, a) == [ELSEWHERE]
+
+
+def test_dead_member_is_challenged_at_the_source_of_its_hello() -> None:
+    a, z = make_protocol("a", "z"), Insider()
+    z.meet(a)
+    run(a, start=1.0, end=60.0, is_lost=True)
+    assert _state(a, "z") is MemberState.DEAD
+    z.send(a, z.hello(challenge=9), now=60.0, source=ELSEWHERE)
+
+    assert ELSEWHERE in _challenged_at(z, a)
+
+
+def test_relayed_hello_starts_no_handshake_if_the_address_is_unchanged() -> None:
+    a, z = make_protocol("a", "z"), Insider()
+    z.meet(a)
+    z.send(a, INDIRECT, z.hello(), now=2.0, source=ELSEWHERE)
+
+    assert _challenged_at(z, a) == []
+
+
+def test_member_receives_no_hello_after_it_has_left() -> None:
+    a, z = make_protocol("a", "z"), Insider()
+    z.meet(a)
+    z.send(a, z.write(LEFT_KEY, 1, b"", scope=NODES))
+    assert _state(a, "z") is MemberState.LEFT
+    a.handle_timer(now=2.0)
+
+    assert _challenged_at(z, a) == []
+
+
+def test_hellos_are_relayed_at_a_limited_rate_after_direct_ones_have_failed() -> None:
+    a, z = make_protocol("a", "bcdefghijklmnopqz"), Insider()
+    z.meet(a, now=0.0)
+    relayed_at: list[float] = []
+    for step in range(100):
+        now = step / 100
+        a.handle_timer(now=now)
+        relayed_at += [now for it, _ in z.received(a) if isinstance(it, PingRequest)]
+
+    assert 8 <= len(relayed_at) <= 10
+    assert relayed_at[0] >= 0.3

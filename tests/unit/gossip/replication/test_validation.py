@@ -9,13 +9,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip.core import GossipConfig
 from gossip.messages import (
     NEEDS_SNAPSHOT,
+    RECORDS_PER_LOG_MAX,
+    Ack,
     Delta,
     Digest,
     DigestEntry,
     DigestStage,
     Head,
+    Message,
+    Ping,
     Record,
     Stamp,
     Update,
@@ -23,7 +28,7 @@ from gossip.messages import (
 from gossip.signatures import head_mark, head_of, head_order
 from tests.simulation.protocols.gossip_simulator.protocol import SimProtocol
 from tests.unit.gossip.insider import Insider
-from tests.unit.gossip.pair import make_protocol, records
+from tests.unit.gossip.pair import make_protocol, records, run
 
 STAMP = Stamp(50, 1)
 
@@ -309,3 +314,152 @@ def test_shorter_log_replaces_that_of_an_earlier_subscription(a: SimProtocol, z:
     z.send(a, Delta("net", "z", stamp, 0, 1, 0, found, head))
 
     assert [it.stamp for it in a.positions("net") if it.owner == "z"] == [stamp]
+
+
+def _listen(member: Insider, protocol: SimProtocol, start: float, end: float) -> list[Message]:
+    """Return what a member receives between two times, while it answers pings and digests."""
+    received: list[Message] = []
+    for step in range(round((end - start) * 100)):
+        now = start + step / 100
+        protocol.handle_timer(now=now)
+        for message, _ in member.received(protocol):
+            received.append(message)
+            if isinstance(message, Ping):
+                member.send(protocol, Ack(message.sequence), now=now)
+            elif isinstance(message, Digest):
+                member.send(protocol, Digest(message.scope, DigestStage.EQUAL), now=now)
+    return received
+
+
+def _heads(messages: list[Message]) -> set[Head]:
+    return {it.head for it in messages if isinstance(it, Delta) and it.scope == "net" and it.head}
+
+
+def _has_round(messages: list[Message]) -> bool:
+    return any(isinstance(it, Digest) and it.scope == "net" for it in messages)
+
+
+@pytest.mark.parametrize(
+    ("event", "is_change"),
+    [("write", True), ("record", True), ("batch", True), ("old record", False), ("head", False)],
+)
+def test_anti_entropy_speeds_up_only_after_a_change(
+    a: SimProtocol, z: _Owner, event: str, *, is_change: bool
+) -> None:
+    old, held, new = z.write("k", 1), z.write("k", 2), z.write("l", 3)
+    z.send(a, held)
+    now = 15.0
+    _listen(z, a, 1.0, now)
+    while not _has_round(_listen(z, a, now, now + 0.1)):
+        now += 0.1
+    now += 0.1
+    if event == "write":
+        a.publish("net", "k", b"v", now=now)
+    else:
+        messages: dict[str, Message] = {
+            "record": new,
+            "batch": z.delta(held, new),
+            "old record": old,
+            "head": z.delta(held),
+        }
+        z.send(a, messages[event], now=now)
+
+    assert _has_round(_listen(z, a, now, now + 2.0)) == is_change
+
+
+def test_first_peer_is_sent_earlier_records_without_new_signatures(a: SimProtocol) -> None:
+    a.attach("net", now=0.0)
+    a.publish("net", "k", b"v", now=0.0)
+    run(a, start=0.0, end=2.0, is_lost=True)
+    signed, y = a.counters.signed, Insider("y")
+    y.join(a, now=2.0)
+
+    updates = [it for it in _listen(y, a, 2.0, 3.0) if isinstance(it, Update)]
+    assert ("net", "k") in [(it.scope, it.record.key) for it in updates]
+    assert a.counters.signed == signed
+
+
+def test_no_head_is_sent_after_leaving_the_scope(a: SimProtocol, z: _Owner) -> None:
+    a.publish("net", "k", b"v", now=1.0)
+    a.detach("net", now=1.0)
+
+    assert not _heads(_listen(z, a, 1.0, 3.0))
+
+
+def _rejoin(protocol: SimProtocol, *, now: float) -> None:
+    protocol.detach("net", now=now)
+    protocol.attach("net", now=now)
+    protocol.publish("net", "k", b"rejoined", now=now)
+
+
+def test_first_head_is_not_delayed_after_rejoining(a: SimProtocol, z: _Owner) -> None:
+    _listen(z, a, 1.0, 4.0)
+    a.publish("net", "k", b"v", now=4.0)
+    earlier = _heads(_listen(z, a, 4.0, 4.2))
+    _rejoin(a, now=4.2)
+
+    assert _heads(_listen(z, a, 4.2, 4.4)) - earlier
+
+
+def test_heads_stay_a_second_apart_if_one_was_due_before_rejoining(
+    a: SimProtocol, z: _Owner
+) -> None:
+    _listen(z, a, 1.0, 4.0)
+    a.publish("net", "k", b"signed", now=4.0)
+    earlier = _heads(_listen(z, a, 4.0, 4.5))
+    a.publish("net", "k", b"due", now=4.5)
+    _rejoin(a, now=4.5)
+    received = _listen(z, a, 4.5, 4.7)
+    a.publish("net", "k", b"again", now=4.7)
+    received += _listen(z, a, 4.7, 5.4)
+
+    assert len(_heads(received) - earlier) == 1
+
+
+def test_batch_without_head_counts_as_repair_only_if_it_is_new(a: SimProtocol, z: _Owner) -> None:
+    batch = replace(z.delta(z.write("k", 1)), head=None)
+    for _ in range(2):
+        z.send(a, batch)
+        assert a.counters.repairs == 1
+
+
+def test_batch_of_records_is_not_relayed(a: SimProtocol, z: _Owner) -> None:
+    y, batch = Insider("y"), z.delta(z.write("k", 1))
+    y.join(a)
+    z.send(a, batch)
+
+    assert _seen(a) == {"k": b"v"}
+    assert batch not in _listen(y, a, 1.0, 1.5)
+
+
+def test_outdated_head_is_not_relayed_after_its_log_was_evicted() -> None:
+    a = make_protocol("a", "yz", config=replace(GossipConfig.lan(), tombstone_s=1.0))
+    y, z = Insider("y"), _Owner()
+    z.join(a)
+    z.send(a, z.delta(z.write("k", 3), gc=2))
+    run(a, start=1.0, end=61.0, is_lost=True)
+    y.join(a, now=61.0)
+    outdated = z.delta(end=2, gc=2)
+    y.send(a, outdated, now=61.0)
+
+    assert outdated not in _listen(y, a, 61.0, 61.5)
+
+
+def test_head_is_not_verified_if_it_counts_too_many_records(a: SimProtocol, z: _Owner) -> None:
+    checked = a.counters.checked
+    head = z.signatures.sign_head("net", STAMP, Head(1, 0, RECORDS_PER_LOG_MAX + 1, bytes(32), 1))
+    z.send(a, Delta("net", "z", STAMP, 1, 1, 0, (), head))
+
+    assert a.counters.deltas_in == 1
+    assert a.counters.checked == checked
+
+
+def test_signed_log_is_ignored_after_a_record_of_a_later_subscription(
+    a: SimProtocol, z: _Owner
+) -> None:
+    """The record has overtaken the announcement of its subscription."""
+    stamp = Stamp(STAMP.incarnation, 3)
+    z.send(a, z.signatures.sign_update(replace(z.write("new", 1), stamp=stamp)))
+    z.send(a, z.delta(z.write("old", 1)))
+
+    assert [it.key for it in a.stored("net")] == ["new"]
