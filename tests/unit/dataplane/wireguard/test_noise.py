@@ -137,6 +137,27 @@ def test_modified_message_is_rejected_and_original_still_accepted() -> None:
         read(message)
 
 
+DEFORMATIONS: dict[str, Callable[[bytes], bytes]] = {
+    "short": lambda it: it[:-1],
+    "long": lambda it: it + b"\0",
+    "type": lambda it: b"\4" + it[1:],
+}
+
+
+@pytest.mark.parametrize("change", DEFORMATIONS.values(), ids=list(DEFORMATIONS))
+def test_message_is_rejected_with_wrong_length_or_type(change: Callable[[bytes], bytes]) -> None:
+    with pytest.raises(MalformedMessageError):
+        begin().finish_untrusted(change(known.RESPONSE[:-MACS_BYTES]))
+    with pytest.raises(MalformedMessageError):
+        read_initiation_untrusted(known.OURS, change(known.THEIR_INITIATION[:-MACS_BYTES]))
+
+
+def test_response_is_rejected_with_another_receiver_index() -> None:
+    """Noise does not authenticate the indexes."""
+    with pytest.raises(MalformedMessageError):
+        begin(index=known.INDEX + 1).finish_untrusted(known.RESPONSE[:-MACS_BYTES])
+
+
 @pytest.mark.parametrize("key", [bytes(32), b"\x01" + bytes(31), b"short"])
 def test_invalid_public_key_is_rejected(key: bytes) -> None:
     with pytest.raises(MalformedMessageError):

@@ -74,6 +74,14 @@ def test_replay_guard_accepts_each_counter_in_window_once(arriving: list[int]) -
             newest = max(newest, counter)
 
 
+def test_late_counter_is_accepted_once_and_only_within_the_window() -> None:
+    guard = ReplayGuard()
+    assert guard.accept(2)
+    assert guard.accept(REPLAY_WINDOW)
+
+    assert [guard.accept(it) for it in (0, 1, 1)] == [False, True, False]
+
+
 def test_peer_that_skips_counters_cannot_make_the_guard_grow() -> None:
     guard = ReplayGuard()
     sizes: list[int] = []
