@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,9 +13,12 @@ from dataplane.kernel.rules.first_backends import FirstBackends
 from dataplane.kernel.rules.nft import Target
 
 
+def vip(backends: str) -> Target:
+    return Target("chain", "vip", "", tuple(backends), may_be_datagrams=False)
+
+
 def select(spreader: FirstBackends, backends: str, cohorts: dict[str, str]) -> dict[str, int]:
-    target = Target("chain", "vip", "", tuple(backends), may_be_datagrams=False)
-    found = spreader.select({sandbox: [target] for sandbox in cohorts}, cohorts)
+    found = spreader.select({sandbox: [vip(backends)] for sandbox in cohorts}, cohorts)
     return {sandbox: firsts["vip"] for sandbox, firsts in found.items()}
 
 
@@ -51,3 +55,39 @@ def test_nodes_with_one_client_each_are_not_in_step() -> None:
     nodes = [FirstBackends(Random(seed)) for seed in range(30)]
     users = Counter(select(node, "abc", {"client": "agent"})["client"] for node in nodes)
     assert len(users) == 3
+
+
+@pytest.mark.parametrize("leaving", "xyz")
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_backend_is_free_again_when_its_sandbox_is_removed_or_rewritten(
+    leaving: str, *, is_removed: bool
+) -> None:
+    spreader = FirstBackends(Random(0))
+    firsts = select(spreader, "abc", dict.fromkeys("xyz", "app"))
+    spreader.keep([vip("abc")])
+    if is_removed:
+        spreader.forget_sandbox(leaving)
+    arriving = "new" if is_removed else leaving
+
+    assert select(spreader, "abc", {arriving: "app"}) == {arriving: firsts[leaving]}
+
+
+@pytest.mark.parametrize("backends", ["", "a"])
+def test_vip_without_a_choice_has_no_first_backend(backends: str) -> None:
+    found = FirstBackends(Random(0)).select({"client": [vip(backends)]}, {"client": "app"})
+
+    assert found == {"client": {}}
+
+
+@pytest.mark.parametrize("remaining", [[], [vip("a")]], ids=["removed", "scaled-down"])
+def test_earlier_clients_do_not_count_when_a_vip_has_its_backends_again(
+    remaining: list[Target],
+) -> None:
+    differences: set[int] = set()
+    for seed in range(20):
+        spreader = FirstBackends(Random(seed))
+        old = select(spreader, "ab", {"old": "app"})["old"]
+        spreader.keep(remaining)
+        differences.add(abs(select(spreader, "ab", {"new": "app"})["new"] - old))
+
+    assert differences == {0, 1}

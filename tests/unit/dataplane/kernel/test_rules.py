@@ -9,35 +9,47 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from pathlib import Path
 
-from hypothesis import given
+import pytest
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from dataplane.access import Access
+from dataplane.addressing import GATEWAY_POOL, ingress_address
 from dataplane.affinity import Balancing
+from dataplane.egress import EgressPolicy
 from dataplane.guests import Guest, GuestState, TapDevice
 from dataplane.kernel.guests import rules as guest_rules
 from dataplane.kernel.rules import (
     access_rules,
+    egress_rules,
     encryption_rules,
+    filter_rules,
     ingress_rules,
     nft,
     policy_rules,
     vip_rules,
 )
-from dataplane.kernel.rules.family import IPV4, IPV6
+from dataplane.kernel.rules.family import IPV4, IPV6, node_families
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
-from dataplane.plan import EncryptedPeer
+from dataplane.plan import EncryptedPeer, Peer, Protocol, PublishedPort, VirtualService
 from dataplane.policy import BridgePort, Callers, Policy, SourceCheck, SourceFilter
-from dataplane.state import EncryptionState, desired_state
+from dataplane.state import (
+    EgressState,
+    EncryptionState,
+    HostForwarding,
+    IngressRules,
+    desired_state,
+)
 from tests.fakes.kernel import MINIMAL_FEATURES
 from tests.netns.world import VIP, Replica, World
 
 TESTDATA = Path(__file__).parent / "testdata"
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 WORLD = World(3, WEB, WEB)
+DUAL_STACK = replace(WORLD, is_dual_stack=True)
 ALL_FEATURES = KernelFeatures()
 
 
@@ -222,6 +234,7 @@ def targets(draw: st.DrawFn) -> tuple[nft.Target, ...]:
 
 
 @given(st.lists(targets(), max_size=5))
+@example([(nft.Target("vip_1", "1", "", (), may_be_datagrams=it),) for it in (False, True)])
 def test_incremental_changes_equal_full_render(steps: list[tuple[nft.Target, ...]]) -> None:
     table = Table()
     before: tuple[nft.Target, ...] = ()
@@ -268,3 +281,201 @@ def test_restricted_port_denies_other_sources_in_both_address_families() -> None
     access = Access(sources=("192.0.2.0/24",))
     assert access_rules.guard(access, IPV4) == ("ip saddr != { 192.0.2.0/24 } goto denied",)
     assert access_rules.guard(access, IPV6) == ("goto denied",)
+
+
+def test_port_that_admits_a_whole_address_family_has_no_guard_in_it() -> None:
+    assert access_rules.guard(Access(sources=("0.0.0.0/0",)), IPV4) == ()
+
+
+NODE = rules(WORLD).rules
+TCP = next(it for it in NODE.ports if it.protocol is Protocol.TCP)
+ONE6 = IPv6Address("fd00::1")
+RESTRICTED = Access(sources=("192.0.2.0/24",))
+STICKY = Balancing(is_sticky=True)
+
+
+def render(node: IngressRules) -> ingress_rules.Rendered:
+    return ingress_rules.render(node, ALL_FEATURES)
+
+
+def test_dual_stack_node_tables_match_golden_file() -> None:
+    node = replace(
+        rules(DUAL_STACK).rules,
+        host_forwarding6=HostForwarding(is_enabled=True, exceptions=frozenset({"eth1"})),
+        gossip_endpoints=frozenset({(ONE, 7946), (ONE6, 7946)}),
+        port_owners=frozenset({(ONE, Protocol.UDP, 8080), (ONE6, Protocol.UDP, 8080)}),
+    )
+    kernel = KernelFeatures(proxy_user_ids=(65523,))
+    check_golden("node_dual_stack.nft", ingress_rules.full(ingress_rules.render(node, kernel), 0))
+
+
+def test_dual_stack_sandbox_tables_match_golden_file() -> None:
+    vips = (VirtualService(ONE, (TWO,)), VirtualService(ONE6, (ONE6 + 1, ONE6 + 2)))
+    check_golden("sandbox_dual_stack.nft", vip_rules.full(vip_rules.render(vips), 0))
+
+
+def test_minimal_kernel_needs_no_socket_match_and_clears_marks_in_postrouting() -> None:
+    kernel = replace(MINIMAL_FEATURES, proxy_user_ids=(65523,))
+    text = ingress_rules.full(rules(WORLD, kernel), 0)
+
+    assert "meta skuid 65523 accept" in text
+    assert re.search(rf"oifname {filter_rules.TUNNEL} meta mark .* meta mark set 0\n", text)
+
+
+def test_only_local_tcp_backends_of_a_restricted_port_are_restricted_targets() -> None:
+    ports = tuple(replace(it, access=RESTRICTED) for it in NODE.ports)
+    found = filter_rules.elements(replace(NODE, ports=ports), IPV4)
+
+    assert found["restricted_targets"] == {f"{WEB[0].gateway_address} . {TCP.backends[0].port}"}
+
+
+def test_proxy_is_reachable_through_the_tunnel_only_over_ipv4() -> None:
+    proxy = ingress_address(1, GATEWAY_POOL)
+    node = replace(rules(DUAL_STACK).rules, ingress_targets=frozenset({(proxy, Protocol.TCP, 443)}))
+    found = [filter_rules.elements(node, it)["ingress_targets"] for it in node_families(node.base)]
+
+    assert found == [{f"{proxy} . tcp . 443"}, set()]
+
+
+def test_filter_lists_only_the_needed_ports_that_source_nat_can_pick() -> None:
+    node = replace(NODE, needed_ports=frozenset({(Protocol.UDP, 53), (Protocol.UDP, 40000)}))
+
+    assert filter_rules.elements(node, IPV4)["needed_ports"] == {"udp . 40000"}
+
+
+def test_vxlan_is_not_accepted_from_a_shared_address() -> None:
+    peers = frozenset({Peer(2, ONE), Peer(3, TWO, is_shared=True), Peer(4, ONE6)})
+    text = ingress_rules.full(render(replace(NODE, peers=peers)), 0)
+
+    assert "\n".join(nft.set_block("senders", "type ipv4_addr", [str(ONE)])) in text
+
+
+def test_mss_is_clamped_only_if_the_encrypted_tunnel_is_narrow() -> None:
+    for is_behind_nat in (False, True):
+        base = replace(NODE.base, is_encrypted=True, is_behind_nat=is_behind_nat)
+        text = ingress_rules.full(render(replace(NODE, base=base)), 0)
+        assert ("chain mss_in" in text) == is_behind_nat
+
+
+@pytest.mark.parametrize(
+    "port",
+    [replace(TCP, access=Access(addresses=(f"{ONE}/32",))), replace(TCP, reserved=(str(ONE),))],
+    ids=["bound", "reserved"],
+)
+def test_port_without_backends_refuses_nothing_if_it_leaves_addresses_to_the_host(
+    port: PublishedPort,
+) -> None:
+    assert render(replace(NODE, ports=(port,))).targets[IPV4]
+    assert not render(replace(NODE, ports=(replace(port, backends=()),))).targets[IPV4]
+
+
+def test_port_has_no_ipv6_rule_unless_its_replicas_listen_on_ipv6() -> None:
+    rendered = render(replace(rules(DUAL_STACK).rules, ports=(TCP,)))
+
+    assert [len(it) for it in rendered.targets.values()] == [1, 0]
+
+
+@pytest.mark.parametrize("balancing", [Balancing(), STICKY], ids=["round-robin", "sticky"])
+def test_port_with_one_backend_needs_no_map(balancing: Balancing) -> None:
+    port = replace(TCP, backends=TCP.backends[:1], balancing=balancing)
+    (target,) = render(replace(NODE, ports=(port,))).targets[IPV4]
+
+    assert " map " not in "".join(target.rules(0))
+
+
+def test_digest_covers_stickiness_and_shared_addresses() -> None:
+    nodes = (
+        NODE,
+        replace(NODE, ports=tuple(replace(it, balancing=STICKY) for it in NODE.ports)),
+        replace(NODE, peers=frozenset(replace(it, is_shared=True) for it in NODE.peers)),
+    )
+
+    assert len({render(it).digest for it in nodes}) == len(nodes)
+
+
+@pytest.mark.parametrize(
+    ("count", "balancing", "needed", "is_split"),
+    [
+        (nft.TARGETS_MAX, Balancing(), 0, False),
+        (nft.TARGETS_MAX + 1, Balancing(), 0, True),
+        (nft.STICKY_TARGETS_MAX + 1, STICKY, 0, True),
+        (0, Balancing(), 3000, True),
+    ],
+)
+def test_new_table_is_split_into_transactions_only_if_it_is_large(
+    count: int, balancing: Balancing, needed: int, *, is_split: bool
+) -> None:
+    node = replace(
+        NODE,
+        ports=tuple(replace(TCP, port=1 + it, balancing=balancing) for it in range(count)),
+        needed_ports=frozenset((Protocol.UDP, 1 + it) for it in range(needed)),
+    )
+
+    assert (len(ingress_rules.build(render(node), 0, is_new=True)) > 1) == is_split
+
+
+def test_update_restarts_only_the_round_robins_that_it_writes() -> None:
+    kept, old = VirtualService(ONE, (ONE, TWO)), VirtualService(TWO, (ONE,))
+    before = vip_rules.render((kept, old, VirtualService(VIP, (ONE,))))
+    after = vip_rules.render((kept, replace(old, backends=(ONE, TWO))))
+    written = vip_rules.written(before, after)
+    started = vip_rules.starting_at(after, {it.key: 1 for it in written})
+
+    assert written == [after.vips[1]]
+    assert [it.backends[0] for it in started.vips] == [str(ONE), str(TWO)]
+    assert vip_rules.written(None, after) == after.vips
+
+
+def test_first_ipv6_vip_replaces_the_tables_of_a_sandbox() -> None:
+    kept = VirtualService(ONE, (ONE, TWO))
+    before, after = vip_rules.render((kept,)), vip_rules.render((kept, VirtualService(ONE6, ())))
+
+    assert vip_rules.delta(before, after) == ()
+    assert vip_rules.written(before, after) == after.vips
+
+
+def test_policy_delta_changes_only_elements_and_needs_the_same_rules() -> None:
+    before, after = (
+        policy_rules.policy_table(Policy((Callers(frozenset({it})),))) for it in (ONE, TWO)
+    )
+
+    assert (after.delta(before) or "").splitlines()[1:-1] == [
+        f"delete element {after.name} allowed_ip_0 {{ {ONE} }}",
+        f"add element {after.name} allowed_ip_0 {{ {TWO} }}",
+    ]
+    assert after.delta(policy_rules.policy_table(Policy())) is None
+
+
+def test_dual_stack_source_table_matches_golden_file() -> None:
+    ports = {
+        BridgePort("task", 0, "02:00:0a:00:01:01", (ONE, ONE6), SourceCheck.REQUIRED),
+        BridgePort("router", 0, "02:00:0a:00:01:02", (TWO,), SourceCheck.OFF),
+    }
+    table = policy_rules.source_table(SourceFilter(frozenset(ports)))
+    check_golden("sources_dual_stack.nft", table.full())
+
+
+def egress(*entries: str) -> EgressState:
+    return EgressState(EgressPolicy(entries), 1, ONE)
+
+
+def test_egress_table_matches_golden_file() -> None:
+    state = egress("192.0.2.0/24", "198.51.100.1:53", "[2001:db8::/32]", "example.com:443")
+    check_golden("egress.nft", egress_rules.replace("task", state, is_running=False))
+
+
+def test_egress_grants_are_flushed_only_when_a_name_is_removed() -> None:
+    one, two = egress("example.com:443"), egress("example.com:443", "example.org:443")
+    flush = re.compile(r"flush set .* (granted_\w+)")
+
+    assert flush.findall(egress_rules.update("task", one, two, 0)) == []
+    assert flush.findall(egress_rules.update("task", two, one, 0)) == ["granted_ip", "granted_ip6"]
+
+
+@pytest.mark.parametrize(("entry", "is_delayed"), [("example.com:443", True), ("192.0.2.1", False)])
+def test_refusals_are_delayed_only_if_a_running_task_may_have_cached_names(
+    entry: str, *, is_delayed: bool
+) -> None:
+    text = egress_rules.replace("task", egress(entry), is_running=True)
+
+    assert ("settling { tcp" in text) == is_delayed
