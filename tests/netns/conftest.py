@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.kernel import netns
 from dataplane.kernel.encryption import can_encrypt
 from tests.netns.lab import Lab, lab
 from tests.support.prerequisites import KERNEL_NETWORKING, TUN, Prerequisite, requires
@@ -42,6 +43,15 @@ def short_path() -> Generator[Path]:
     """Yield a directory whose path is short enough for Unix socket addresses."""
     with tempfile.TemporaryDirectory(prefix="hw-") as directory:
         yield Path(directory)
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> Generator[Path]:
+    """Yield the path of a new network namespace."""
+    path = tmp_path / "place"
+    netns.create_namespace(path)
+    yield path
+    netns.delete_namespace(path)
 
 
 @pytest.fixture

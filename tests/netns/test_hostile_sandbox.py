@@ -34,7 +34,7 @@ from dataplane.kernel.netlink.codec import (
 from dataplane.kernel.netlink.port_ids import PID_MASK
 from dataplane.kernel.repairs import BURST
 from dataplane.kernel.rules import confined_nft
-from dataplane.kernel.rules.nftables import LibraryNft
+from dataplane.kernel.rules.nftables import LibraryNft, NftError
 from dataplane.kernel.watch import EVENTS_MAX, DriftWatcher
 from dataplane.plan import NodePlan, VirtualService
 from dataplane.policy import Callers, Policy
@@ -374,6 +374,40 @@ for attempt in (
         continue
     it.os._exit(9)
 """
+
+
+def test_helper_applies_checks_and_rejects_transactions(place: Path) -> None:
+    nft = confined_nft.ConfinedNft(LibraryNft())
+    nft.writable = [place]
+    netns.run_in_namespace(place, lambda: nft.run("add table ip checked", is_check=True))
+    netns.run_in_namespace(place, lambda: nft.run("add table ip added"))
+    with pytest.raises(NftError, match="No such file"):
+        netns.run_in_namespace(place, lambda: nft.run("delete table ip absent"))
+
+    assert shell(place, "nft list tables") == "table ip added\n"
+    assert nft.written == {place}
+
+
+def test_helper_runs_in_a_sandbox_without_its_own_user_namespace(tmp_path: Path) -> None:
+    path, nft = tmp_path / "t-plain", confined_nft.ConfinedNft(LibraryNft())
+    nft.writable = [path]
+    netns.create_namespace(path)
+    try:
+        netns.run_in_namespace(path, lambda: nft.run("add table ip added"))
+        assert shell(path, "nft list tables") == "table ip added\n"
+    finally:
+        netns.delete_namespace(path)
+
+
+def test_helper_keeps_no_namespace_open(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    code = f"""
+for descriptor in range(20):
+    try:
+        assert it.os.fstat(descriptor).st_dev != {place.stat().st_dev}
+    except OSError:
+        pass
+"""
+    run_compromised(place, monkeypatch, code)
 
 
 def test_helper_is_confined(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import threading
-from collections.abc import Generator
 from contextlib import ExitStack
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -30,16 +29,15 @@ from dataplane.kernel.netlink.rtnetlink import (
     set_link,
     set_route,
 )
-from dataplane.kernel.rules.nftables import CommandNft, LibraryNft, Nft, NftError, find_nft
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Generator[Path]:
-    """Yield the path of a new network namespace."""
-    path = tmp_path / "place"
-    netns.create_namespace(path)
-    yield path
-    netns.delete_namespace(path)
+from dataplane.kernel.rules.nftables import (
+    CommandNft,
+    LibraryNft,
+    Nft,
+    NftError,
+    OwnerNft,
+    find_nft,
+    shortened,
+)
 
 
 def own_namespace() -> int:
@@ -242,6 +240,37 @@ def test_own_addresses_include_secondary_addresses(place: Path) -> None:
     }  # fmt: skip
 
 
+def test_nft_program_is_the_fallback_without_the_library(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with mock.patch.object(ctypes, "CDLL", side_effect=OSError):
+        assert isinstance(find_nft(), CommandNft)
+        monkeypatch.setenv("PATH", str(tmp_path))
+        assert find_nft() is None
+    with pytest.raises(NftError, match="failed to run nft"):
+        CommandNft().run("")
+
+
+def test_nft_error_is_one_printable_line() -> None:
+    assert shortened("did you mean\n  '\x1b[2J'") == "did you mean '?[2J'"
+
+
+def test_nft_commands_do_not_run_without_private_descriptors(place: Path) -> None:
+    """The library would abort a daemon that has many open files."""
+    with mock.patch("dataplane.kernel.rules.nftables.libc") as libc:
+        libc().syscall.return_value = -1
+        with pytest.raises(OSError, match="close_range"):
+            netns.run_in_namespace(place, lambda: LibraryNft().run("add table ip t"))
+
+
+def test_nft_commands_print_nothing(place: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    netns.run_in_namespace(place, lambda: LibraryNft().run("add table ip t"))
+    netns.run_in_namespace(place, lambda: LibraryNft().run("list ruleset"))
+    ctypes.CDLL(None).fflush(None)
+
+    assert capfd.readouterr().out == ""
+
+
 def test_nft_commands_run_with_over_1024_open_files(place: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4096), hard))
@@ -250,6 +279,7 @@ def test_nft_commands_run_with_over_1024_open_files(place: Path) -> None:
         for _ in range(1100):
             stack.callback(os.close, os.dup(first.fileno()))
         netns.run_in_namespace(place, lambda: LibraryNft().run("table ip t {\n}\n"))
+        netns.run_in_namespace(place, lambda: OwnerNft("add table ip u")).close()
         assert not first.closed
         os.fstat(first.fileno())
 

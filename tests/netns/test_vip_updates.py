@@ -1,10 +1,10 @@
-"""Updates of VIPs through netlink equal tables from libnftables, and touch nothing else."""
+"""Updates of VIPs and of the node's rules equal tables from scratch, and touch nothing else."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
 from pathlib import Path
 from socket import AF_INET, SOCK_DGRAM
 from threading import Thread
@@ -14,14 +14,17 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from dataplane.access import Access
 from dataplane.addressing import Address
 from dataplane.diff import FlushRemovedBackends, FlushUnbalanced
 from dataplane.kernel import netns
 from dataplane.kernel.driver import KernelDriver
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
-from dataplane.kernel.rules import vip_messages, vip_rules
+from dataplane.kernel.rules import ingress_rules, vip_messages, vip_rules
 from dataplane.kernel.rules.nftables import LibraryNft
-from dataplane.plan import VirtualService
+from dataplane.plan import Protocol, VirtualService
+from dataplane.state import HostForwarding, desired_state
+from tests.fakes.kernel import MINIMAL_FEATURES
 from tests.netns.commands import shell
 from tests.netns.lab import lab, tcp_request
 from tests.netns.world import TCP_PORT, VIP, Replica, World, with_service
@@ -81,6 +84,42 @@ def test_incremental_table_equals_table_from_scratch(
         incremental = listing(place)
         nft.run(vip_rules.full(before, 1))
         assert incremental == listing(place) != []
+
+    netns.create_namespace(place)
+    try:
+        netns.run_in_namespace(place, check)
+    finally:
+        netns.delete_namespace(place)
+
+
+def test_incremental_node_tables_equal_tables_from_scratch(tmp_path: Path) -> None:
+    """The driver would hide a rejected update by replacing the tables."""
+    place, nft = tmp_path / "namespace", LibraryNft()
+    web = (Replica("a", 1, 11), Replica("b", 2, 12))
+    plain = desired_state(World(2, web, web, is_dual_stack=True).plan(1)).rules
+    assert plain is not None
+    access = Access(sources=("192.0.2.0/24",))
+    routed = replace(plain, routed_sources=(IPv4Network("203.0.113.0/24"),))
+    history = [
+        replace(plain, ports=tuple(replace(it, access=access) for it in plain.ports)),
+        plain,
+        replace(plain, needed_ports=frozenset({(Protocol.UDP, 40000)})),
+        routed,
+        replace(routed, host_forwarding=HostForwarding(is_enabled=True)),
+        replace(plain, peers=frozenset()),
+    ]
+
+    def check() -> None:
+        before = ingress_rules.render(plain, MINIMAL_FEATURES)
+        nft.run(ingress_rules.full(before, 0))
+        for rules in history:
+            after = ingress_rules.render(rules, MINIMAL_FEATURES)
+            for transaction in ingress_rules.delta(before, after, 0):
+                nft.run(transaction)
+            incremental = listing(place)
+            nft.run(ingress_rules.full(after, 0))
+            assert incremental == listing(place) != []
+            before = after
 
     netns.create_namespace(place)
     try:
