@@ -33,6 +33,7 @@ SECOND_DISK = Prerequisite(
     "access to /dev/fuse", AS_ROOT, succeeds(": <>/dev/fuse"), (LOOP_DEVICES, program("bindfs"))
 )
 SIZE_BYTES = 32 << 20
+MS_SHARED = 1 << 20
 _CLONE_FS = 0x200
 _TIMED_OUT = 124
 """Exit status of timeout(1)."""

@@ -6,10 +6,8 @@ import bz2
 import gzip
 import lzma
 import subprocess
-import sys
 import tarfile
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
 from pathlib import Path
 from subprocess import PIPE
 
@@ -20,6 +18,7 @@ from cluster.runtime import archiver
 from cluster.runtime.remount import remount
 from deploy.demo.registry.packing import Blob, Entry, archive
 from tests.support.prerequisites import USER_NAMESPACES, requires
+from tests.unit.paused_processes import mounts, paused_after
 
 pytestmark = pytest.mark.usefixtures("canary")
 
@@ -42,18 +41,6 @@ with contextlib.suppress(ImportError):
 """
 
 
-@contextmanager
-def paused_after(program: str) -> Generator[int]:
-    """Run a program, and yield the PID of its process, which waits until the block ends."""
-    script = f"import os, sys\n{program}\nprint('ready', flush=True)\nsys.stdin.read()"
-    command = [sys.executable, "-S", "-c", script]
-    environment = {"PYTHONPATH": str(Path(__file__).parents[3])}
-    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, env=environment) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline() == b"ready\n"
-        yield process.pid
-
-
 @pytest.fixture
 def task(tmp_path: Path) -> Generator[int]:
     """Return the PID of a process whose root is `tmp_path/root`."""
@@ -61,11 +48,6 @@ def task(tmp_path: Path) -> Generator[int]:
     (tmp_path / "root/planted.py").write_text("print('imported')")
     with paused_after(TASK) as pid:
         yield pid
-
-
-def mounts(pid: int) -> dict[str, set[str]]:
-    lines = map(str.split, Path(f"/proc/{pid}/mountinfo").read_text().splitlines())
-    return {fields[4]: set(fields[5].split(",")) for fields in lines}
 
 
 @pytest.mark.parametrize("root", ["image_root('root')", "task_root({task})"])

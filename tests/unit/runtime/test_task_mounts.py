@@ -20,11 +20,11 @@ from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.support import live_files
+from tests.support.disks import MS_SHARED
 from tests.support.images import DirectoryImages, copy_programs, directory_image
 from tests.support.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.trees import nest
 
-MS_SHARED = 1 << 20
 SHOW = ("sh", "-c")
 needs_root = requires(NAMESPACES, OTHER_USERS)
 

@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from cluster.linux import syscalls
 from cluster.runtime.shim.host_rootfs import other_disks
 from tests.support.prerequisites import USER_NAMESPACES, requires
+from tests.unit.runtime.shim.task_roots import (
+    TASK_DIRECTORY,
+    create_files,
+    mount_disks,
+    rootful_and_rootless,
+    task_root,
+)
 
+in_throwaway_root = pytest.mark.usefixtures("_sys")
 MOUNTS = """\
 21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
 22 21 0:5 / /proc rw,nosuid shared:2 - proc proc rw
@@ -65,3 +78,99 @@ def test_mount_points_with_line_separators_or_spaces_are_read_whole() -> None:
     points = ("/data/a\fb", "/data/c\\012d", "/data/my\\040keys/disk")
     mountinfo = "".join(f"30 21 0:9 / {it} rw - fuse x rw\n" for it in points)
     assert other_disks(mountinfo, ("/data/my keys",)) == ([], ["/data/a\fb", "/data/c\nd"])
+
+
+@pytest.fixture
+def _sys(canary: Path) -> None:
+    """Create the mount point in the throwaway root, which a rootless task cannot do."""
+    canary.parent.with_name("sys").mkdir()
+
+
+@in_throwaway_root
+@rootful_and_rootless
+def test_task_sees_programs_and_shared_directories_but_no_user_data(is_rootless: bool) -> None:
+    mount_disks("/opt/disk", "/opt/no,overlay", "/second", "/second/inner")
+    shown = ["/opt/disk/a", "/opt/no,overlay/a", "/home/user/app/a", "/second/app/a"]
+    private = [
+        "/home/user/a",
+        "/home/user/app/keys/a",
+        "/var/home/a",
+        "/var/tmp/a",  # noqa: S108
+        "/var/lib/docker/a",
+        "/second/a",
+        "/second/inner/a",
+    ]
+    create_files(*shown, *private)
+    with task_root(
+        is_rootless=is_rootless,
+        homes=("/var/home",),
+        hidden=("/home/user/app/keys",),
+        shared=("/home/user/app", "/second/app", "/home/missing"),
+    ) as task:
+        assert list(filter(task.shows, shown + private)) == shown
+        assert all(task.has_flag(it, os.ST_NODEV) for it in shown)
+        assert all(task.has_flag(it, os.ST_RDONLY) for it in shown[1:])
+
+
+@in_throwaway_root
+@rootful_and_rootless
+def test_task_cannot_modify_the_host(is_rootless: bool) -> None:
+    mount_disks("/opt/disk")
+    paths = ("/opt/a", "/opt/disk/a")
+    create_files(*paths)
+    with task_root(is_rootless=is_rootless) as task:
+        for path in paths:
+            assert task.has_flag(path, os.ST_RDONLY) == is_rootless
+            if not is_rootless:
+                task.path(path).write_text("changed")
+    assert tuple(Path(it).read_text() for it in paths) == paths
+
+
+@in_throwaway_root
+def test_temporary_files_of_any_user_are_stored_in_the_layer() -> None:
+    Path("/var/tmp").rmdir()  # noqa: S108 - a host may lack it
+    with task_root() as task:
+        scratch = task.path("/tmp")  # noqa: S108
+        assert stat.S_IMODE(scratch.stat().st_mode) == 0o1777
+        (scratch / "new").touch()
+    assert list(Path(TASK_DIRECTORY).rglob("new"))
+
+
+@in_throwaway_root
+def test_writable_host_hides_only_the_files_of_the_daemon() -> None:
+    mount_disks("/second")
+    shown = ["/home/user/a", "/second/a", "/var/lib/docker/a"]
+    create_files(*shown, "/second/keys/a")
+    with task_root(layer="", hidden=("/second/keys",)) as task:
+        assert list(filter(task.shows, [*shown, "/second/keys/a"])) == shown
+        assert task.has_flag("/second", os.ST_NODEV)
+        task.path("/second/new").touch()
+    assert Path("/second/new").exists()
+
+
+@in_throwaway_root
+def test_mounted_file_is_shown_read_only() -> None:
+    create_files("/opt/file", "/source")
+    syscalls.mount("/source", "/opt/file", "", syscalls.MS_BIND)
+    with task_root() as task:
+        assert task.path("/opt/file").read_text() == "/source"
+        assert task.has_flag("/opt/file", os.ST_RDONLY)
+
+
+@in_throwaway_root
+def test_unresponsive_mount_is_used_only_as_a_whole() -> None:
+    """The mounts respond here, so the result shows whether a path in them was looked up."""
+    unresponsive = ("/opt/nas", "/opt/secret", "/home/whole", "/home/part", "/home/unseen")
+    mount_disks(*unresponsive, "/opt/nas/inner")
+    shown = ["/opt/nas/a", "/opt/nas/inner/a", "/home/whole/a"]
+    omitted = ["/opt/secret/a", "/opt/secret/keys/a", "/home/part/app/a"]
+    create_files(*shown, *omitted)
+    with task_root(
+        unresponsive=unresponsive,
+        hidden=("/opt/secret/keys", "/home/unseen/keys"),
+        shared=("/home/whole", "/home/part/app"),
+    ) as task:
+        assert list(filter(task.shows, shown + omitted)) == shown
+        assert all(task.has_flag(it, os.ST_RDONLY) for it in shown)
+        table = Path(f"/proc/{task.pid}/mountinfo").read_text()
+        assert table.count(" /opt/nas/inner ") == 1
