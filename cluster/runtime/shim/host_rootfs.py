@@ -118,7 +118,8 @@ def _mount_disks(config: ShimConfig, root: str) -> None:
             if _is_mountable(config, root, path):
                 layers.cover(root + path, tuple(root + shared for shared in config.shared))
         return
-    for number, path in enumerate(with_programs):
+    # Parents come first. The kernel lists a mount before a later one that covers it.
+    for number, path in sorted(enumerate(with_programs), key=lambda it: it[1]):
         if hung := _hung_mount(config, path):
             if hung == path:  # the task waits only if it uses the files
                 with contextlib.suppress(FileNotFoundError):

@@ -174,3 +174,21 @@ def test_unresponsive_mount_is_used_only_as_a_whole() -> None:
         assert all(task.has_flag(it, os.ST_RDONLY) for it in shown)
         table = Path(f"/proc/{task.pid}/mountinfo").read_text()
         assert table.count(" /opt/nas/inner ") == 1
+
+
+@in_throwaway_root
+@rootful_and_rootless
+@pytest.mark.parametrize("parent", ["/opt/disk", "/second"])
+def test_task_starts_if_a_later_mount_covers_an_earlier_one(is_rootless: bool, parent: str) -> None:
+    mount_disks(f"{parent}/covered", parent)
+    create_files(f"{parent}/a")
+    with task_root(is_rootless=is_rootless) as task:
+        assert task.shows(f"{parent}/a") == (parent == "/opt/disk")
+
+
+@in_throwaway_root
+def test_task_sees_a_disk_that_was_covered_and_mounted_again() -> None:
+    mount_disks("/opt/disk/inner", "/opt/disk", "/opt/disk/inner")
+    create_files("/opt/disk/inner/a")
+    with task_root() as task:
+        assert task.shows("/opt/disk/inner/a")
