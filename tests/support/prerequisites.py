@@ -112,6 +112,7 @@ OTHER_USERS = Prerequisite(
     AS_ROOT,
     succeeds("touch f; chown 1000:1000 f; setpriv --reuid 65534 --regid 65534 --clear-groups true"),
 )
+DEVICE_FILES = Prerequisite("CAP_MKNOD", AS_ROOT, succeeds("mknod null c 1 3"))
 LOOP_DEVICES = Prerequisite(
     "loop devices",
     AS_ROOT,

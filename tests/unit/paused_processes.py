@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from subprocess import PIPE
 
+ENVIRONMENT = {"PYTHONPATH": str(Path(__file__).parents[2])}
+
 
 @contextmanager
 def paused_after(program: str, wrapper: Sequence[str] = ()) -> Generator[int]:
@@ -20,8 +22,7 @@ def paused_after(program: str, wrapper: Sequence[str] = ()) -> Generator[int]:
     """
     script = f"import os, sys\n{program}\nprint('ready', flush=True)\nsys.stdin.read()"
     command = [*wrapper, sys.executable, "-S", "-c", script]
-    environment = {"PYTHONPATH": str(Path(__file__).parents[2])}
-    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, env=environment) as process:
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, env=ENVIRONMENT) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
         yield process.pid

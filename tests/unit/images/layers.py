@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+import shutil
 import tarfile
 import tempfile
 from contextlib import suppress
@@ -11,7 +12,9 @@ from pathlib import Path
 
 from cluster.images.image import Image, ImageError
 from cluster.images.layers import Layers, LayerSource, unpack_draft
+from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
+from cluster.linux.free_space import SPARE_BYTES_MIN
 from deploy.demo.registry.packing import Blob, Entry, Layer, archive
 
 TAR = "application/vnd.oci.image.layer.v1.tar"
@@ -36,6 +39,12 @@ def hard_link(name: str, target: str) -> Entry:
 
 def top_file(image: Image, name: str = "file") -> Path:
     return Path(image.layers[0], name)
+
+
+def leave_space(size_bytes: int) -> None:
+    """Shrink the throwaway root, so that `size_bytes` remain above the safety margin."""
+    total_bytes = shutil.disk_usage("/").used + SPARE_BYTES_MIN + size_bytes
+    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, f"size={total_bytes}")
 
 
 def unpack(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
-import shutil
 import stat
 import subprocess
 import tarfile
@@ -29,13 +28,12 @@ from cluster.images.store import ImageStore
 from cluster.linux import syscalls
 from cluster.linux.confinement import MEMORY_BYTES_MAX, helper_command
 from cluster.linux.file_tree import remove_tree
-from cluster.linux.free_space import SPARE_BYTES_MIN
 from cluster.runtime.shim.layers import mount_image
 from deploy.demo.registry.packing import Entry, archive, directory, layer, pack, symlink
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.layers import hard_link, unpack
+from tests.unit.images.layers import hard_link, leave_space, unpack
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
@@ -183,8 +181,7 @@ def test_draft_is_confined_and_notices_other_writers(tmp_path: Path) -> None:
         assert [it.name for it in Path(f"/proc/{helper.pid}/root").iterdir()] == ["large"]
         _, limit_bytes = resource.prlimit(helper.pid, resource.RLIMIT_AS)
         assert 0 < limit_bytes * DRAFTS_MAX <= MEMORY_BYTES_MAX
-        size_bytes = shutil.disk_usage("/").used + SPARE_BYTES_MIN + half // 2
-        syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, f"size={size_bytes}")
+        leave_space(half // 2)
         assert b"no space left" in helper.communicate(content[half:])[1]
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -13,9 +12,11 @@ import tracemalloc
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from cluster.aio import process_output
 from cluster.images import layers, skopeo
 from cluster.images.drafts import drafting
 from cluster.images.gc import GarbageCollector
@@ -27,12 +28,11 @@ from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
-from cluster.linux.free_space import SPARE_BYTES_MIN
 from deploy.demo.registry.packing import Blob, Entry, Layer, archive, layer, pack
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.layers import HONEST, compressed, top_file, unpack
+from tests.unit.images.layers import HONEST, compressed, leave_space, top_file, unpack
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
@@ -77,8 +77,7 @@ async def test_unlisted_layer_takes_no_space_from_the_image(
         await wait_until(lambda: bool(live_files.matching(top, "drafts/*/*/diff/last")))
         return await skopeo.run(call, lambda _: None)
 
-    size_bytes = shutil.disk_usage("/").used + SPARE_BYTES_MIN + LARGE_BYTES * 3 // 2
-    syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, f"size={size_bytes}")
+    leave_space(LARGE_BYTES * 3 // 2)
     image = await ImageStore(top, Registry(run)).ensure(name)
     assert top_file(image, "listed").exists()
     assert not [*top.rglob("unlisted"), *top.rglob(unlisted.digest[7:])]
@@ -137,6 +136,25 @@ def test_helper_cannot_fill_the_daemons_memory(
     monkeypatch.setattr(layers, "helper_command", running(flood))
     with allocating_below(LARGE_BYTES), pytest.raises(ImageError):
         unpack(tmp_path, "only", [], HONEST)
+
+
+def test_killed_helper_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(layers, "helper_command", running("import os; os.kill(os.getpid(), 9)"))
+    with pytest.raises(ImageError, match="failed to unpack layer: killed"):
+        unpack(tmp_path, "only", [], HONEST)
+
+
+async def test_hung_helper_has_ended_when_its_timeout_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_output = AsyncMock(wraps=process_output.read_output)
+    monkeypatch.setattr(layers, "read_output", read_output)
+    monkeypatch.setattr(layers, "helper_command", running("import signal; signal.pause()"))
+    monkeypatch.setattr(layers, "UNPACK_TIMEOUT_S", 0)
+    with pytest.raises(ImageError, match="timed out"):
+        await layers.unpack_draft(Path(os.devnull), tmp_path / "draft")
+    (helper,) = read_output.call_args.args
+    assert helper.returncode == -signal.SIGKILL
 
 
 async def test_layers_may_be_on_another_file_system(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import stat
 import tarfile
@@ -13,10 +14,13 @@ import pytest
 
 from cluster.images.image import ImageError
 from cluster.images.layers import Layers, LayerSource, unpack_draft
+from cluster.linux import syscalls
+from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import remove_tree
+from cluster.linux.mount_table import MountEntry
 from deploy.demo.registry.packing import Blob, Entry, archive, directory, symlink
 from tests.support.prerequisites import IMAGES, OTHER_USERS, requires
-from tests.unit.images.layers import HONEST, hard_link, unpack
+from tests.unit.images.layers import HONEST, hard_link, leave_space, unpack
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 
@@ -25,6 +29,15 @@ pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 def store(tmp_path: Path) -> Path:
     (tmp_path / "layers").mkdir()
     return tmp_path / "layers"
+
+
+def prepare_helpers(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    """Make each helper process run `code` between its imports and its `main`."""
+
+    def command(*arguments: str) -> list[str]:
+        return [it.replace("\nmain(", f"\n{code}\nmain(") for it in helper_command(*arguments)]
+
+    monkeypatch.setattr("cluster.images.layers.helper_command", command)
 
 
 def test_stored_layer_is_only_for_an_archive_that_has_its_files(store: Path) -> None:
@@ -54,6 +67,8 @@ def test_later_entry_replaces_an_earlier_one_of_another_type(store: Path) -> Non
         Entry("kept/file"),
         symlink("link", "kept"),
         directory("link"),
+        directory("replaced"),
+        symlink("replaced", "kept"),
         Entry("implied"),
         Entry("implied/file"),
         Entry("device", kind=tarfile.CHRTYPE),
@@ -90,10 +105,135 @@ def test_entry_keeps_its_type_owner_and_attributes(store: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "entry",
-    [hard_link("new", "file"), Entry("file", kind=tarfile.BLKTYPE), Entry("implied/file")],
-    ids=["hard link", "device", "implied parent"],
+    "entries",
+    [
+        [hard_link("new", "file")],
+        [Entry("file", kind=tarfile.BLKTYPE)],
+        [Entry("implied/file")],
+        [symlink("link", "."), Entry("link/file")],
+    ],
+    ids=["hard link", "device", "implied parent", "linked parent"],
 )
-def test_layer_that_depends_on_lower_ones_has_no_draft(store: Path, entry: Entry) -> None:
-    (blob := store.with_name("blob")).write_bytes(archive([entry]))
+def test_layer_that_depends_on_lower_ones_has_no_draft(store: Path, entries: list[Entry]) -> None:
+    (blob := store.with_name("blob")).write_bytes(archive(entries))
     assert asyncio.run(unpack_draft(blob, store / "draft")) is None
+
+
+def test_layer_with_a_root_entry_and_symlinks_has_a_finished_draft(store: Path) -> None:
+    (blob := store.with_name("blob")).write_bytes(archive([directory("."), symlink("a", "lower")]))
+    assert asyncio.run(unpack_draft(blob, store / "draft"))
+    assert not (store / "draft/whiteouts").read_bytes()
+
+
+def test_draft_on_another_file_system_is_deleted(store: Path) -> None:
+    syscalls.mount("tmpfs", str(store), "tmpfs", 0)
+    (blob := store.with_name("blob")).write_bytes(HONEST)
+    draft, digest = asyncio.run(unpack_draft(blob, store.with_name("draft"))), Blob(HONEST).digest
+    asyncio.run(Layers(store).add("top", [], LayerSource(digest, blob, digest, draft)))
+    assert not store.with_name("draft").exists()
+
+
+def test_stored_layer_keeps_its_files_when_another_archive_is_verified(store: Path) -> None:
+    """Running tasks have the files mounted."""
+    content = archive([hard_link("link", "file")])
+    unpack(store, "base", [], HONEST)
+    unpack(store, "top", ["base"], content)
+    before = (store / "top/link").stat()
+    (blob := store.with_name("blob")).write_bytes(content)
+    source = LayerSource("sha256:other", blob, Blob(content).digest)
+    asyncio.run(Layers(store).add("top", ["base"], source))
+    assert os.path.samestat((store / "top/link").stat(), before)
+
+
+@pytest.mark.parametrize(
+    ("kind", "below", "is_blamed"),
+    [("nfs4", ["base"], True), ("nfs4", [], False), ("ext4", ["base"], False)],
+)
+def test_error_blames_the_file_system_only_if_it_may_lack_a_needed_overlay(
+    store: Path, monkeypatch: pytest.MonkeyPatch, kind: str, below: list[str], is_blamed: bool
+) -> None:
+    table = [MountEntry("2", "1", "0:1", "/", "/", kind)]
+    monkeypatch.setattr("cluster.images.layers.read_mounts", lambda: table)
+    with pytest.raises(ImageError) as caught:
+        unpack(store, "top", below, b"x" * 512, is_drafted=False)
+    assert ("put `image-root` on a local one" in str(caught.value)) == is_blamed
+
+
+def test_hard_link_is_rejected_if_the_copy_of_its_lower_file_does_not_fit(store: Path) -> None:
+    unpack(store, "base", [], archive([Entry("large", bytes(2 << 20))]))
+    leave_space(1 << 20)
+    with pytest.raises(OSError, match="no space left") as caught:
+        unpack(store, "top", ["base"], archive([hard_link("link", "large")]), is_drafted=False)
+    assert caught.value.errno == errno.ENOSPC
+
+
+def test_whiteouts_of_a_draft_are_not_applied_on_a_full_disk(store: Path) -> None:
+    unpack(store, "base", [], HONEST)
+    (blob := store.with_name("blob")).write_bytes(archive([Entry(".wh.file")]))
+    draft, digest = asyncio.run(unpack_draft(blob, store / "draft")), Blob(blob.read_bytes()).digest
+    leave_space(-1 << 20)
+    with pytest.raises(OSError, match="no space left"):
+        asyncio.run(Layers(store).add("top", ["base"], LayerSource(digest, blob, digest, draft)))
+
+
+def test_layer_is_rejected_with_too_many_entries_including_implied_ones(
+    store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare_helpers(monkeypatch, "sys.modules[main.__module__].ENTRIES_MAX = 2")
+    unpack(store, "largest", [], archive([Entry("a/b")]), is_drafted=False)
+    with pytest.raises(ImageError, match="expected at most 2 entries"):
+        unpack(store, "top", [], archive([Entry("a/b/c")]), is_drafted=False)
+
+
+LISTING_ONCE = """
+listed = set()
+def check(event, arguments):
+    if event == "os.listdir":
+        assert arguments not in listed, "it would take quadratic time"
+        listed.add(arguments)
+sys.addaudithook(check)
+"""
+
+
+def test_directory_is_listed_once_for_repeated_opaque_markers(
+    store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare_helpers(monkeypatch, LISTING_ONCE)
+    entries = [Entry("a/file"), *[Entry("a/.wh..wh..opq")] * 2]
+    unpack(store, "top", [], archive(entries), is_drafted=False)
+    assert (store / "top/a/file").exists()
+
+
+FAILING_FOR_UID_9 = """
+import os
+def lchown(path, uid, gid, original=os.lchown):
+    if uid == 9:
+        raise OSError({0}, os.strerror({0}))
+    original(path, uid, gid)
+os.lchown = lchown
+"""
+
+
+def test_unmapped_owner_resets_only_that_of_a_lower_directory(
+    store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpack(store, "base", [], archive([directory("a", uid=7), Entry("file", uid=7)]))
+    prepare_helpers(monkeypatch, FAILING_FOR_UID_9.format(errno.EINVAL))
+    entries = [directory("a", uid=9), replace(hard_link("link", "file"), uid=9)]
+    unpack(store, "top", ["base"], archive(entries), is_drafted=False)
+    assert [(store / "top" / it).stat().st_uid for it in ("a", "file")] == [os.geteuid(), 7]
+
+
+def test_layer_is_rejected_if_a_mapped_owner_cannot_be_set(
+    store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, a setuid file would belong to root."""
+    prepare_helpers(monkeypatch, FAILING_FOR_UID_9.format(errno.EPERM))
+    with pytest.raises(ImageError, match="not permitted"):
+        unpack(store, "top", [], archive([Entry("su", uid=9, mode=0o4755)]), is_drafted=False)
+
+
+def test_truncated_file_capability_is_dropped(store: Path) -> None:
+    entry = Entry("file", attributes={"security.capability": "\1"})
+    unpack(store, "top", [], archive([entry]), is_drafted=False)
+    assert "security.capability" not in os.listxattr(store / "top/file")

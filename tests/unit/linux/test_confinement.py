@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import bz2
+import errno
 import gzip
 import lzma
 import subprocess
+import sys
 import tarfile
 from collections.abc import Callable, Generator
 from pathlib import Path
@@ -13,12 +16,14 @@ from subprocess import PIPE
 
 import pytest
 
+from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.runtime import archiver
 from cluster.runtime.remount import remount
 from deploy.demo.registry.packing import Blob, Entry, archive
+from tests.support.disks import MS_SHARED
 from tests.support.prerequisites import USER_NAMESPACES, requires
-from tests.unit.paused_processes import mounts, paused_after
+from tests.unit.paused_processes import ENVIRONMENT, mounts, paused_after
 
 pytestmark = pytest.mark.usefixtures("canary")
 
@@ -50,6 +55,11 @@ def task(tmp_path: Path) -> Generator[int]:
         yield pid
 
 
+def run_program(program: str) -> subprocess.CompletedProcess[bytes]:
+    command = [sys.executable, "-S", "-c", program]
+    return subprocess.run(command, capture_output=True, env=ENVIRONMENT, check=False)
+
+
 @pytest.mark.parametrize("root", ["image_root('root')", "task_root({task})"])
 def test_confined_process_has_only_file_access_to_its_root(task: int, root: str) -> None:
     with paused_after(HELPER.format(root=root.format(task=task))) as pid:
@@ -60,6 +70,57 @@ def test_confined_process_has_only_file_access_to_its_root(task: int, root: str)
         assert {it.name for it in (process / "cwd").iterdir()} == {"planted.py", "protected"}
         assert mounts(pid)["/"] >= {"nodev", "noexec"}
         assert "noexec" not in mounts(task)["/"]
+
+
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_image_is_entered_on_a_host_with_shared_mounts(tmp_path: Path, is_read_only: bool) -> None:
+    syscalls.mount("none", "/", "", syscalls.MS_REC | MS_SHARED)  # as systemd does
+    root = f"image_root({str(tmp_path)!r}, is_read_only={is_read_only})"
+    with paused_after(HELPER.format(root=root)) as pid:
+        assert ("ro" in mounts(pid)["/"]) == is_read_only
+        assert not tmp_path.is_mount()
+
+
+def test_confined_process_cannot_be_inspected_without_cap_sys_ptrace(task: int) -> None:
+    def is_open(pid: int) -> bool:
+        command = ["setpriv", "--bounding-set=-sys_ptrace", "readlink", f"/proc/{pid}/cwd"]
+        return subprocess.run(command, check=False).returncode == 0
+
+    with (
+        paused_after(HELPER.format(root=f"task_root({task})")) as confined,
+        paused_after("", ["setpriv", "--bounding-set=-sys_ptrace"]) as other,
+    ):
+        assert is_open(other)
+        assert not is_open(confined)
+
+
+FAILING_NODEV = """
+from cluster.linux import syscalls
+def fail(_):
+    raise OSError({}, "failed")
+syscalls.make_nodev = fail
+"""
+
+
+@pytest.mark.parametrize(("code", "is_entered"), [(errno.ENOSYS, True), (errno.EPERM, False)])
+def test_task_is_entered_without_nodev_only_on_an_old_kernel(
+    task: int, code: int, is_entered: bool
+) -> None:
+    result = run_program(FAILING_NODEV.format(code) + HELPER.format(root=f"task_root({task})"))
+    assert (result.returncode == 0) == is_entered
+
+
+NOISY = """
+import locale, warnings
+from cluster.linux.confinement import disable_code_loading
+disable_code_loading()
+warnings.warn("printing this would read the source file")
+raise ValueError(f"locale {locale.setlocale(locale.LC_CTYPE)}\\n\\x1b[2J")
+"""
+
+
+def test_helper_has_the_builtin_locale_and_prints_only_a_plain_error() -> None:
+    assert run_program(NOISY).stderr == b"ValueError: locale C??[2J\n"
 
 
 @pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
@@ -74,6 +135,15 @@ def test_cp_stays_inside_task_and_creates_no_devices(
     assert b"inside" in packed
 
 
+async def test_socket_renewal_replaces_the_mount_in_the_task(tmp_path: Path) -> None:
+    (tmp_path / "root/protected").mkdir(parents=True)
+    (tmp_path / "root/socket").touch()
+    (tmp_path / "api").write_text("new")
+    with paused_after(f"{TASK}mount('/socket', '/socket', '', MS_BIND)") as pid:
+        assert await remount(pid, tmp_path / "api", "/socket") == ""
+        assert await asyncio.to_thread(Path(f"/proc/{pid}/root/socket").read_text) == "new"
+
+
 async def test_socket_renewal_does_not_unmount_other_mounts(task: int, tmp_path: Path) -> None:
     (tmp_path / "root/socket").symlink_to("/protected")
     (tmp_path / "api").touch()
@@ -86,7 +156,7 @@ def test_layers_are_unpacked_and_copied_in_a_user_namespace(tmp_path: Path) -> N
     def run(*arguments: str, content: bytes = b"") -> None:
         subprocess.run(["unshare", "-Ur", *helper_command(*arguments)], input=content, check=True)
 
-    lower = archive([Entry("data/gone"), Entry("data/kept", uid=1000, mode=0o755)])
+    lower = archive([Entry("data/gone/file"), Entry("data/kept", uid=1000, mode=0o755)])
     upper = archive([Entry("data/.wh.gone"), Entry("data/device", kind=tarfile.CHRTYPE)])
     for name, below, content in (("lower", "", lower), ("upper", "lower/diff", upper)):
         (tmp_path / name).mkdir()

@@ -71,6 +71,12 @@ def test_honest_header_is_accepted_without_the_patch(monkeypatch: pytest.MonkeyP
     assert decode(archive_of(member("data/a", comment="1" * 20)))[1][0].name == "a"
 
 
+def test_long_number_is_accepted_with_the_patch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tar_header, "IS_PATCHED", True)
+    digits = "1" * (tar_header.DIGITS_MAX + 1)
+    assert decode(archive_of(member("data/a", comment=digits)))[1][0].name == "a"
+
+
 def test_patch_is_detected_by_behavior_and_not_by_version() -> None:
     try:
         tarfile.TarFile(fileobj=io.BytesIO(SLOW["overlap"]))

@@ -120,6 +120,17 @@ def test_pack_skips_sockets_devices_and_the_files_of_the_kernel(tmp_path: Path) 
     assert packed_names("/proc") == ["top"]
 
 
+@pytest.mark.parametrize("kind", [tarfile.CHRTYPE, tarfile.BLKTYPE], ids=["character", "block"])
+def test_pack_skips_a_file_that_becomes_a_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: bytes
+) -> None:
+    device = tarfile.TarInfo("top")
+    device.type = kind
+    (tmp_path / "file").touch()
+    monkeypatch.setattr(tarfile.TarFile, "gettarinfo", Mock(return_value=device))
+    assert packed_names(str(tmp_path / "file")) == []
+
+
 def stream_of(*entries: tuple[str, bytes, int]) -> io.BytesIO:
     """Return an archive of empty entries, given their names, types and modes."""
     headers = b""

@@ -10,6 +10,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -19,13 +20,20 @@ from cluster.model.syntax.devices import Device
 from cluster.runtime import device_mounts
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.cgroups import Cgroups
-from cluster.volumes.plan import MountPoint
-from tests.support.prerequisites import DEVICE_CGROUPS, LOOP_DEVICES, requires
+from cluster.volumes.plan import DeviceGrant, MountPoint
+from tests.support.prerequisites import (
+    DEVICE_CGROUPS,
+    DEVICE_FILES,
+    LOOP_DEVICES,
+    OTHER_USERS,
+    requires,
+)
 from tests.unit.runtime.cgroup_versions import cgroups
 from tests.unit.runtime.harness import KINDS, Harness
 
 __all__ = ["cgroups"]
-pytestmark = requires(LOOP_DEVICES, DEVICE_CGROUPS)
+pytestmark = requires(DEVICE_FILES, OTHER_USERS)
+needs_device_access = requires(LOOP_DEVICES, DEVICE_CGROUPS)
 MAJOR, GROUP = 60, 4242
 """The major number is reserved for local use."""
 OPENED, NO_RULE, DENIED = (
@@ -61,6 +69,7 @@ def errors(output: str) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@needs_device_access
 async def test_only_listed_devices_open(
     harness: Harness, cgroups: Cgroups, dev: Path, kind: str
 ) -> None:
@@ -92,6 +101,7 @@ async def test_only_listed_devices_open(
 
 
 @pytest.mark.parametrize("kind", ["container", "host"])
+@needs_device_access
 async def test_user_gets_the_group_of_a_device_unless_it_is_roots(
     harness: Harness, dev: Path, kind: str
 ) -> None:
@@ -104,11 +114,13 @@ async def test_user_gets_the_group_of_a_device_unless_it_is_roots(
         assert errors(await harness.execute(task, script, user=user)) == [OPENED]
 
 
+@needs_device_access
 async def test_task_cannot_change_the_mode_of_a_device(harness: Harness, dev: Path) -> None:
     output = await harness.run("host", "chmod 666 /dev/own", options=listing(dev / "a"))
     assert errors(output) == ["Read-only file system"]
 
 
+@needs_device_access
 async def test_link_is_resolved_again_for_a_restart(
     harness: Harness, cgroups: Cgroups, dev: Path
 ) -> None:
@@ -135,6 +147,7 @@ async def test_link_is_resolved_again_for_a_restart(
         ("/dev/zero", "every task may use it"),
     ],
 )
+@needs_device_access
 async def test_task_is_rejected_with_the_name_of_its_device(
     harness: Harness, dev: Path, name: str, error: str
 ) -> None:
@@ -180,6 +193,7 @@ def test_group_without_access_to_a_device_is_not_added(dev: Path) -> None:
     assert not mount.device.group
 
 
+@needs_device_access
 async def test_target_in_a_read_only_mount_must_exist(harness: Harness, dev: Path) -> None:
     async def run(target: str) -> str:
         mounts = (Mount(MountKind.BIND, "/dev/host", str(dev), is_read_only=True),)
@@ -202,6 +216,7 @@ async def test_start_fails_if_the_device_has_become_a_directory(
         await harness.runtime.start(task, None)
 
 
+@needs_device_access
 async def test_permissions_need_a_device_cgroup(harness: Harness, dev: Path) -> None:
     harness.cgroups = Cgroups(0)
     with pytest.raises(TaskRuntimeError, match="Use rw"):
@@ -222,3 +237,81 @@ def test_rootless_node_must_own_a_private_device(
     (mount,) = device_mounts.with_devices((), devices, has_cgroup=False)
     assert mount.device is not None
     assert not mount.device.group
+
+
+def granted(source: Path, *mounts: MountPoint, target: str = "/dev/own") -> list[MountPoint]:
+    devices = [Device(str(source), target, "rw")]
+    return list(device_mounts.with_devices(mounts, devices, has_cgroup=True))
+
+
+def test_directory_grants_its_character_devices_and_replaces_mounts(dev: Path) -> None:
+    kept, replaced = (MountPoint(it, "", ()) for it in ("/cache", "/dev/own/1/usb"))
+    first, device = granted(dev / "bus", kept, replaced)
+    assert first == kept
+    assert (device.target, device.source) == (replaced.target, str(dev / "bus/1/usb"))
+
+
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [
+        ("loop", "this node lacks it"),
+        ("bus/disk", "expected a character device"),
+        ("", "a directory with 1 to 4 of them"),
+    ],
+)
+def test_source_is_rejected_with_no_devices_or_too_many(
+    dev: Path, monkeypatch: pytest.MonkeyPatch, name: str, error: str
+) -> None:
+    monkeypatch.setattr(device_mounts, "DIRECTORY_DEVICES_MAX", 4)
+    with pytest.raises(TaskRuntimeError, match=error):
+        granted(dev / name)
+
+
+def test_device_is_granted_beside_mounts_that_cannot_replace_it(dev: Path) -> None:
+    mounts = (
+        MountPoint("/read-only", str(dev), ("rbind", "ro")),
+        MountPoint("/file", str(dev / "a"), ("bind",)),
+        MountPoint("/memory", "", ()),
+    )
+    assert granted(dev / "a", *mounts)[-1].device
+
+
+@pytest.mark.parametrize(
+    ("source", "options", "name", "is_accepted"),
+    [
+        ("bus", ("ro",), "new", False),
+        ("bus", ("ro",), "disk", True),
+        ("bus", (), "new", True),
+        ("", ("ro",), "new", True),
+    ],
+    ids=["missing", "existing", "writable", "tmpfs"],
+)
+def test_target_is_rejected_only_if_it_cannot_be_created(
+    dev: Path, source: str, options: tuple[str, ...], name: str, is_accepted: bool
+) -> None:
+    mount = MountPoint("/mnt", source and str(dev / source), options)
+    rejection = pytest.raises(TaskRuntimeError, match="use a target that exists")
+    with nullcontext() if is_accepted else rejection:
+        granted(dev / "a", mount, target=f"/mnt/{name}")
+
+
+@pytest.mark.parametrize(
+    ("name", "has_cgroup", "cause"),
+    [("/dev/zero", True, "every task may use it"), ("a", False, "this node has no device cgroups")],
+)
+def test_permissions_are_rejected_only_if_they_cannot_be_enforced(
+    dev: Path, name: str, has_cgroup: bool, cause: str
+) -> None:
+    assert device_mounts.with_devices((), listing(dev / "a", "r").devices, has_cgroup=True)
+    assert device_mounts.with_devices((), listing(dev / name).devices, has_cgroup=has_cgroup)
+    with pytest.raises(TaskRuntimeError, match=cause):
+        device_mounts.with_devices((), listing(dev / name, "r").devices, has_cgroup=has_cgroup)
+
+
+@pytest.mark.parametrize(("mode", "group"), [(0o660, GROUP), (0o664, GROUP), (0o666, 0)])
+def test_group_of_a_device_is_added_unless_all_users_have_access(
+    dev: Path, mode: int, group: int
+) -> None:
+    os.chown(dev / "a", 0, GROUP)
+    (dev / "a").chmod(mode)
+    assert granted(dev / "a")[0].device == DeviceGrant(MAJOR, 0, "rw", group)
