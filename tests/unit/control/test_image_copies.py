@@ -10,13 +10,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.control.image_copies import decide, is_assigned, is_granted, sources
-from cluster.model.ids import FileId, NodeId
-from cluster.model.local_image import ImageTag
+from cluster.model.ids import FileId, NodeId, ServiceId
+from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.stack.release import RELEASE_KEEPS_LABEL
-from cluster.state.changes import DeleteFile, PutFile, PutService, SetImageTag
-from cluster.state.local_images import live_copies
+from cluster.model.task import TaskState
+from cluster.state.changes import (
+    DeleteFile,
+    GrantImage,
+    PutFile,
+    PutService,
+    SetImageCopies,
+    SetImageTag,
+)
+from cluster.state.local_images import grants_in_use, images_in_use, live_copies, needs_image
+from cluster.state.snapshot import Snapshot
 from tests.unit.control.world import World
+from tests.unit.state import objects
 
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
 
@@ -137,3 +147,39 @@ def test_release_keeps_only_images_that_a_service_has_used() -> None:
     assert cluster.snapshot.image_copies.keys() == {OLD, NEW}
     cluster.apply([DeleteFile(release.id)])
     assert cluster.place({"m1", "m2"}) == ""
+
+
+def test_grant_outlasts_a_new_placement_of_the_copies() -> None:
+    cluster = Cluster()
+    cluster.place()
+    cluster.apply([GrantImage(OLD, NodeId("w1"))])
+    moved = ImageCopies(f"web:1@{OLD}", (NodeId("m1"),))
+    cluster.apply([SetImageCopies(OLD, moved)])
+    assert cluster.snapshot.image_copies[OLD] == replace(moved, granted=(NodeId("w1"),))
+
+
+def test_image_of_a_registry_gets_no_copies() -> None:
+    cluster = Cluster()
+    cluster.handle(f"service db image=db:1@{NEW}")
+    assert images_in_use(cluster.snapshot).keys() == {OLD}
+
+
+def test_copy_on_a_removed_node_does_not_count() -> None:
+    cluster = Cluster()
+    cluster.place(stored={"m1", "m2"})
+    cluster.handle("remove m2")
+    assert live_copies(cluster.snapshot, OLD) == ["m1"]
+
+
+def test_only_an_unfinished_replica_entitles_its_node_to_an_image() -> None:
+    replica = objects.task(TaskState.ASSIGNED, objects.NODE)
+    assert needs_image(replica)
+    assert not needs_image(objects.task(TaskState.FAILED, objects.NODE))
+    assert not needs_image(replace(replica, service=ServiceId(replica.id)))
+
+
+def test_grant_of_an_earlier_image_is_kept_only_for_a_release() -> None:
+    web = replace(objects.service(image=f"web@{NEW}"), granted_images=(f"web@{OLD}", f"web@{NEW}"))
+    assert grants_in_use(Snapshot(), web) == (f"web@{NEW}",)
+    release = SecretOrConfig(FileId("r"), FileKind.CONFIG, "r", b"", {RELEASE_KEEPS_LABEL: OLD})
+    assert grants_in_use(Snapshot(files={release.id: release}), web) == web.granted_images

@@ -13,13 +13,21 @@ from cluster.dispatch.snapshot_view import view_of
 from cluster.model.ids import NetworkId, NodeId, ServiceId
 from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL, check_features
 from cluster.model.task import TaskState, hostname, short_id, slot_name
-from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, ReleaseVolume
-from cluster.state.kept_hostnames import hostnames_of_copy
+from cluster.model.volume import RESTORED, VolumeBinding, VolumeMove
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutVolumeBinding, ReleaseVolume
+from cluster.state.kept_hostnames import (
+    HostnameChooser,
+    hostnames_by_service,
+    hostnames_of_copy,
+    inherited_hostname,
+    keeps_hostname,
+    with_restored_hostnames,
+)
+from cluster.state.snapshot import Snapshot
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
-A = NodeId("a")
+A, B = NodeId("a"), NodeId("b")
 FIRST, SECOND = "1" * 12, "2" * 12
 
 
@@ -206,3 +214,68 @@ def test_hostname_is_reserved_while_the_replica_has_no_task(world: World) -> Non
     run(world, f"{DB} networks=net replicas=0")
     for each in (view, view_of(world.snapshot, view), view_of(world.snapshot)):
         assert each.directory[NetworkId("net")][ServiceId("db")].hostnames == (name,)
+
+
+def bound(owner: str, name: str = "", node: NodeId = A, volume: str = "data") -> VolumeBinding:
+    service, _, slot = owner.partition(".")
+    return VolumeBinding(volume, service, int(slot), node, node, hostname=name)
+
+
+def with_bindings(world: World, *bindings: VolumeBinding) -> Snapshot:
+    world.apply([PutVolumeBinding(it) for it in bindings])
+    return world.snapshot
+
+
+@pytest.mark.parametrize(
+    "others",
+    [
+        [bound("old.1", FIRST, B)],
+        [replace(bound("old.1", FIRST), is_released=True)],
+        [bound("old.1", FIRST), bound("heir.1", FIRST)],
+    ],
+    ids=["other-node", "released", "inherited-already"],
+)
+def test_new_replica_inherits_no_hostname_of_data_that_is_not_its_own(
+    world: World, others: list[VolumeBinding]
+) -> None:
+    world.handle("service heir")
+    assert HostnameChooser(with_bindings(world, *others), {}).choose([bound("db.1")]) != FIRST
+
+
+def test_binding_without_a_hostname_does_not_hide_the_recorded_one(world: World) -> None:
+    snapshot = with_bindings(world, bound("db.1", FIRST), bound("db.1", volume="cache"))
+    assert HostnameChooser(snapshot, {}).choose([bound("db.1", volume="new")]) == FIRST
+    assert hostnames_by_service(snapshot) == {"db": {FIRST}}
+
+
+def test_replica_prefers_its_own_hostname_to_that_of_a_namesake() -> None:
+    assert inherited_hostname("b_db.1", [("a_db.1", FIRST), ("b_db.1", SECOND)], ()) == SECOND
+
+
+def test_export_carries_only_the_hostnames_of_its_own_node(world: World) -> None:
+    snapshot = with_bindings(world, bound("db.1", FIRST), bound("db.2", SECOND, B))
+    assert hostnames_of_copy(snapshot, "data", A) == {"db.1": FIRST}
+
+
+@pytest.mark.parametrize(
+    ("bindings", "heir"),
+    [
+        ([bound("a.1", node=B), bound("b.1")], "b.1"),
+        ([bound("a.1"), bound("db.1")], "db.1"),
+        ([bound("a.1"), bound("b.1")], "a.1"),
+        ([VolumeBinding("data", RESTORED, 0, A, A), bound("b.1")], "b.1"),
+    ],
+    ids=["other-node", "namesake", "first", "restore-record"],
+)
+def test_restore_gives_a_hostname_to_only_one_replica(
+    world: World, bindings: list[VolumeBinding], heir: str
+) -> None:
+    move = VolumeMove("restore", ("data",), A, A, A, is_restore=True)
+    snapshot = with_restored_hostnames(with_bindings(world, *bindings), move, [("db.1", FIRST)])
+    assert [it.owner for it in snapshot.volumes["data"].values() if it.hostname] == [heir]
+
+
+def test_derived_job_does_not_answer_for_its_parent(world: World) -> None:
+    run(world, "service job volumes=data mode=replicated-job label.hivewire.job-of=db")
+    (task,) = world.tasks()
+    assert not keeps_hostname(world.snapshot, task)

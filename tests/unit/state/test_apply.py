@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import fields, replace
+from functools import partial
 
 import msgspec
 import pytest
@@ -20,8 +22,9 @@ from cluster.model.errors import (
     NotFoundError,
     OutOfSequenceError,
 )
-from cluster.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
-from cluster.model.network import Network, NetworkSpec
+from cluster.model.https.acme_certificate import AcmeCertificate
+from cluster.model.ids import ClusterId, Meta, NetworkId, NodeId, ServiceId
+from cluster.model.labels import ServiceSettings
 from cluster.model.node import (
     REMOVED_NODES_MAX,
     Node,
@@ -33,10 +36,13 @@ from cluster.model.node import (
 )
 from cluster.model.service import (
     Endpoint,
-    NetworkAttachmentSpec,
+    JobRuns,
     PortSpec,
     PublishMode,
+    RestartCondition,
+    RestartPolicy,
     Service,
+    ServiceMode,
     ServiceSpec,
     TaskSpec,
     UpdateState,
@@ -53,6 +59,7 @@ from cluster.state.changes import (
     DeleteNetwork,
     DeleteNode,
     DeleteService,
+    PutCertificate,
     PutCluster,
     PutNetwork,
     PutNode,
@@ -64,42 +71,27 @@ from cluster.state.changes import (
     SetNodeState,
     SetUpdateStatus,
 )
-from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
+from cluster.state.codec import (
+    CorruptStateError,
+    decode_changes,
+    decode_snapshot,
+    encode_changes,
+    encode_snapshot,
+)
 from cluster.state.snapshot import Snapshot
-
-WEB = ServiceId("s-web")
-NET = NetworkId("n-shop")
-NODE = NodeId("node-1")
-TASK = TaskId("t-1")
-W1 = Node(NODE, NodeSpec(Role.WORKER), NodeDescription("w1"), index=1)
-
-
-def service(
-    name: str = "web",
-    id_: ServiceId = WEB,
-    *,
-    image: str = "host",
-    ports: tuple[PortSpec, ...] = (),
-    networks: tuple[NetworkId, ...] = (),
-) -> Service:
-    attachments = tuple(NetworkAttachmentSpec(n) for n in networks)
-    task = TaskSpec(image=image, networks=attachments)
-    return Service(id_, ServiceSpec(name, task, ports=ports))
-
-
-def task(state: TaskState = TaskState.NEW, node: NodeId | None = None) -> Task:
-    return Task(TASK, WEB, "web", TaskSpec("host"), 1, node, status=TaskStatus(state))
-
-
-def network(name: str = "shop", id_: NetworkId = NET, *, ingress: bool = False) -> Network:
-    return Network(id_, NetworkSpec(name, ingress=ingress))
-
-
-def after(*changes: Change) -> Snapshot:
-    snapshot = Snapshot()
-    for index, change in enumerate(changes, start=1):
-        snapshot = apply(snapshot, [change], index)
-    return snapshot
+from tests.unit.state.objects import (
+    CLUSTER,
+    NET,
+    NODE,
+    TASK,
+    W1,
+    WEB,
+    after,
+    network,
+    service,
+    task,
+    then,
+)
 
 
 def test_versions_are_raft_indexes() -> None:
@@ -213,7 +205,7 @@ def test_network_in_use_cannot_be_deleted() -> None:
 
     running = replace(task(TaskState.RUNNING, NODE), attachments=(Attachment(NET, "10.0.0.2"),))
     snapshot = apply(snapshot, [DeleteService(WEB), PutTask(running)], 3)
-    with pytest.raises(FailedPreconditionError, match="in use by task t-1"):
+    with pytest.raises(FailedPreconditionError, match=r"in use by task t-1$"):
         apply(snapshot, [DeleteNetwork(NET)], 4)
 
 
@@ -347,3 +339,134 @@ def test_service_change_resets_the_update_status() -> None:
     snapshot = after(PutService(service()), SetUpdateStatus(WEB, UPDATING, None))
     changed = replace(snapshot.services[WEB], spec=service(image="/srv/root").spec)
     assert apply(snapshot, [PutService(changed)], 9).services[WEB].update_status is None
+
+
+@pytest.mark.parametrize(
+    "put",
+    [
+        partial(PutCluster, CLUSTER),
+        partial(PutNode, W1),
+        partial(PutNetwork, network()),
+        partial(PutService, service()),
+        partial(PutCertificate, AcmeCertificate("a.test")),
+    ],
+    ids=["cluster", "node", "network", "service", "certificate"],
+)
+def test_object_is_written_only_at_the_expected_version(put: Callable[[int], Change]) -> None:
+    with pytest.raises(NotFoundError):
+        after(put(1))
+    with pytest.raises(ConflictError, match="already exists"):
+        after(put(ABSENT), put(ABSENT))
+    updated = after(put(ABSENT), put(1))
+    with pytest.raises(OutOfSequenceError):
+        then(updated, put(1))
+
+
+def test_node_is_not_removed_if_it_has_changed_since_the_checks() -> None:
+    promoted = PutNode(replace(W1, spec=NodeSpec(Role.MANAGER)))
+    with pytest.raises(OutOfSequenceError):
+        after(PutNode(W1), promoted, DeleteNode(NODE, expect=1))
+
+
+def test_second_removal_of_a_service_is_rejected() -> None:
+    with pytest.raises(NotFoundError, match="service s-web not found"):
+        after(PutService(service()), DeleteService(WEB), DeleteService(WEB))
+
+
+def test_service_can_be_renamed_only_to_a_name_that_no_other_has() -> None:
+    snapshot = after(PutService(service()), PutService(service("db", ServiceId("db"))))
+    assert then(snapshot, PutService(service("Web"))).services[WEB].spec.name == "Web"
+    with pytest.raises(ConflictError, match="service db already exists"):
+        then(snapshot, PutService(service("db")))
+
+
+def test_service_change_stores_a_new_update_status_and_keeps_the_job_runs() -> None:
+    runs = JobRuns("@daily", checked_at=5.0)
+    snapshot = after(PutService(replace(service(), runs=runs)))
+    stored = then(snapshot, PutService(replace(service(), update_status=UPDATING))).services[WEB]
+    assert (stored.update_status, stored.runs) == (UPDATING, runs)
+
+
+def test_cluster_has_only_one_ingress_network() -> None:
+    ingress = PutNetwork(network(ingress=True))
+    snapshot = after(ingress, ingress)
+    with pytest.raises(ConflictError, match=r"ingress network \(n-shop\) is already present"):
+        then(snapshot, PutNetwork(network("second", NetworkId("second"), ingress=True)))
+
+
+def test_published_port_prevents_only_the_removal_of_the_ingress_network() -> None:
+    ingress = network("ingress", NetworkId("ingress"), ingress=True)
+    publishing = service(ports=(PortSpec("tcp", 80, 80),))
+    snapshot = after(PutNetwork(ingress), PutNetwork(network()), PutService(publishing))
+    assert then(snapshot, DeleteNetwork(NET)).networks.keys() == {ingress.id}
+    with pytest.raises(FailedPreconditionError, match="service s-web depends on it"):
+        then(snapshot, DeleteNetwork(ingress.id))
+
+
+@pytest.mark.parametrize(
+    "unaffected",
+    [
+        task(TaskState.PENDING),
+        task(TaskState.PENDING, NodeId("node-2")),
+        task(TaskState.ORPHANED, NODE),
+    ],
+    ids=["unassigned", "global-elsewhere", "orphaned"],
+)
+def test_node_removal_leaves_other_tasks_and_earlier_orphans_alone(unaffected: Task) -> None:
+    snapshot = after(PutNode(W1), PutTask(unaffected))
+    assert then(snapshot, DeleteNode(NODE)).tasks == snapshot.tasks
+
+
+ONE_OFF = ServiceSpec("web", TaskSpec("host", restart=RestartPolicy(RestartCondition.NONE)))
+
+
+@pytest.mark.parametrize(
+    ("spec", "expected"),
+    [
+        (ONE_OFF, TaskState.COMPLETE),
+        (replace(ONE_OFF, mode=ServiceMode.GLOBAL), TaskState.ORPHANED),
+        (replace(ONE_OFF, settings=ServiceSettings(schedule="@daily")), TaskState.ORPHANED),
+        (None, TaskState.ORPHANED),
+    ],
+    ids=["replica", "global", "scheduled", "removed"],
+)
+def test_node_removal_keeps_a_completion_only_if_the_replica_would_run_again(
+    spec: ServiceSpec | None, expected: TaskState
+) -> None:
+    services = [PutService(Service(WEB, spec))] if spec else []
+    snapshot = after(PutNode(W1), *services, PutTask(task(TaskState.COMPLETE, NODE)))
+    assert then(replace(snapshot, level=2), DeleteNode(NODE)).tasks[TASK].status.state is expected
+
+
+@pytest.mark.parametrize(
+    ("only", "expected"),
+    [
+        (task(TaskState.STARTING, NODE), (WEB,)),
+        (task(TaskState.PREPARING, NODE), ()),
+        (task(TaskState.RUNNING, NodeId("node-2")), ()),
+    ],
+    ids=["started", "not-started", "elsewhere"],
+)
+def test_removal_record_names_the_services_whose_logs_are_lost(
+    only: Task, expected: tuple[ServiceId, ...]
+) -> None:
+    removal = DeleteNode(NODE, timestamp=5.0)
+    snapshot = after(PutNode(W1), PutService(service()), PutTask(only), removal)
+    assert snapshot.removed[NODE].services == expected
+
+
+def test_cluster_is_stored_as_given_unless_its_certificate_validity_shrinks() -> None:
+    stored = after(PutCluster(cluster(3600.0)), PutCluster(cluster(7200.0))).cluster
+    assert stored == replace(cluster(7200.0), meta=Meta(version=2))
+
+
+def test_snapshot_is_read_without_a_level_and_with_an_unknown_table() -> None:
+    snapshot = after(PutService(service()))
+    tables = msgspec.msgpack.decode(encode_snapshot(snapshot))
+    del tables["level"]
+    assert decode_snapshot(msgspec.msgpack.encode({**tables, "later": {}})) == snapshot
+
+
+def test_truncated_snapshot_is_reported_as_corrupt() -> None:
+    with pytest.raises(CorruptStateError, match="failed to decode cluster state snapshot"):
+        decode_snapshot(encode_snapshot(after(PutNode(W1)))[:-1])

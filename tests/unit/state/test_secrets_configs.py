@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from cluster.model.container import FileReference
@@ -11,6 +13,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     OutOfSequenceError,
 )
+from cluster.model.https.settings import Https
 from cluster.model.ids import FileId, ServiceId
 from cluster.model.secret_config import CONFIG_BYTES_MAX, FILES_BYTES_MAX, FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
@@ -24,6 +27,7 @@ from cluster.state.changes import (
     RelabelFile,
 )
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
+from cluster.state.secrets_configs import versions_of
 from cluster.state.snapshot import Snapshot
 
 SECRET = SecretOrConfig(FileId("s1"), FileKind.SECRET, "key", b"hush", {"a": "b"})
@@ -88,3 +92,32 @@ def test_total_size_of_secrets_and_configs_is_limited() -> None:
 
 def test_repr_omits_secret_data() -> None:
     assert "hush" not in f"{after(PutFile(SECRET))} {PutFile(SECRET)!r}"
+
+
+def test_rename_is_rejected_when_the_name_is_in_use() -> None:
+    second = replace(SECRET, id=FileId("s2"), name="other")
+    with pytest.raises(ConflictError, match="secret key already exists"):
+        after(PutFile(SECRET), PutFile(second), RelabelFile(second.id, "key", {}, 2.0))
+
+
+def test_relabel_keeps_the_retired_values_unless_it_has_new_ones() -> None:
+    relabel = RelabelFile(SECRET.id, "key", {}, 2.0)
+    state = after(PutFile(SECRET), replace(relabel, retired=(b"digest",)), relabel)
+    assert state.files[SECRET.id].retired == (b"digest",)
+
+
+def test_versions_of_a_secret_include_no_config_and_no_other_secret() -> None:
+    earlier = replace(SECRET, id=FileId("s0"), name="key-1", replaced="key")
+    other = replace(SECRET, id=FileId("s2"), name="other")
+    files = {it.id: it for it in (earlier, SECRET, CONFIG, other)}
+    assert versions_of(files, FileKind.SECRET, "key") == [earlier, SECRET]
+
+
+@pytest.mark.parametrize(
+    "https", [Https(("a.test",), 80, "key"), Https(("a.test",), 80, "tls", "key")]
+)
+def test_https_label_protects_the_secret_but_not_the_config_of_that_name(https: Https) -> None:
+    web = Service(ServiceId("web"), ServiceSpec("web", TaskSpec("host"), https=https))
+    state = after(PutFile(SECRET), PutFile(CONFIG), PutService(web), DeleteFile(CONFIG.id))
+    with pytest.raises(FailedPreconditionError, match="in use by the following service: web"):
+        apply(state, [DeleteFile(SECRET.id)], 5)
