@@ -9,7 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.api.admin.volume_moves import _starting  # pyright: ignore[reportPrivateUsage]
-from cluster.control.slots import completed_replicas, has_completed, is_live
+from cluster.control.slots import completed_replicas, exited_replicas, has_completed, is_live
 from cluster.model.container import HealthCheck
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import TaskState
@@ -227,3 +227,15 @@ def test_running_task_is_replaced_for_a_new_restart_policy(before: str) -> None:
     tasks = live(world)
     world.handle("service seed restart=on-failure\nrun")
     assert live(world) not in (tasks, [])
+
+
+@pytest.mark.parametrize(
+    ("options", "event"),
+    [("restart=any", "at 1"), (SEED, f"service seed {SEED} image=y\ndecide")],
+    ids=["restarting", "updated"],
+)
+def test_replica_does_not_count_as_exited_if_it_runs_again(options: str, event: str) -> None:
+    world = started(options)
+    world.handle(f"{COMPLETE}\n{event}")
+    (service,) = world.snapshot.services.values()
+    assert not exited_replicas(world.snapshot, service)

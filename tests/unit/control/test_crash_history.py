@@ -125,3 +125,9 @@ def test_scale_down_deletes_a_failure_with_volumes_and_leaves_a_gap() -> None:
         web = replace(web, meta=replace(web.meta, created_at=start))
         assert "failed" not in world.handle("tasks")
         assert complete_since(world.snapshot, web) == start + expected
+
+
+def test_first_failure_is_kept_as_long_as_the_last_one_is_in_the_history() -> None:
+    world = looping()
+    world.handle(f"at {FAILURE_KEPT_S + 60}\nservice web delay=0 image=new\nrun")
+    assert crash(world) == [1, 9, 10, 11]

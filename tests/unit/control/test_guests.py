@@ -316,3 +316,9 @@ def test_node_loses_the_network_when_it_stops_meeting_the_constraint(constrained
     container = state.tasks[box.id]
     assert (container.spec.networks, container.attachments) == ((), ())
     assert container.desired_state is TaskState.RUNNING
+
+
+def test_guest_is_deleted_once_it_has_ended(snapshot: Snapshot) -> None:
+    snapshot = attached(snapshot, WORKER, request())
+    ended = ReportStatus(request().id, WORKER, TaskStatus(TaskState.FAILED, 9.0))
+    assert request().id not in after(snapshot, ended).tasks

@@ -168,8 +168,9 @@ def test_down_worker_is_deleted_only_if_it_never_connected() -> None:
     assert decide(lost, inputs(came), came + 1e6) == []
 
 
-def test_down_message_matches_swarm() -> None:
-    [change] = decide(snapshot(NodeState.READY), inputs(), NOW)
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_down_message_matches_swarm(is_dead: bool) -> None:
+    [change] = decide(snapshot(NodeState.READY), inputs(dead=is_dead), NOW)
     assert change == SetNodeState(A, NodeState.DOWN, "heartbeat failure", NOW, Absence())
 
 
@@ -206,3 +207,14 @@ def test_message_reports_that_a_daemon_is_restarting() -> None:
     assert decide(snapshot(NodeState.READY), seen, NOW) == [
         SetNodeState(A, NodeState.DISCONNECTED, "the daemon is restarting", NOW)
     ]
+
+
+def test_replacement_is_held_while_gossip_finds_most_nodes_dead() -> None:
+    """The session of the second node has not timed out yet."""
+    state = snapshot(NodeState.READY)
+    others = [replace(state.nodes[A], id=NodeId(it), index=ord(it)) for it in "bc"]
+    state = apply(state, list(map(PutNode, others)), 2)
+    samples = {it.id: LivenessSample(it.id, NOW, True) for it in others}
+    samples[A] = LivenessSample(A, NOW, False)
+    seen = LivenessInputs(LED_SINCE, samples, [A, NodeId("b")])
+    assert apply(state, decide(state, seen, NOW), 3).nodes[A].absence == Absence(is_held=True)

@@ -17,7 +17,7 @@ from cluster.model.ids import NodeId
 from cluster.model.labels import (
     read_settings,
 )
-from cluster.model.node import NodeState
+from cluster.model.node import Absence, NodeState
 from cluster.model.task import NOT_LISTENING
 from cluster.state.changes import DeleteNetwork, PutCluster, PutNode
 from tests.unit.control.placements import impair
@@ -153,10 +153,11 @@ def test_returning_task_is_stopped_if_replacement_serves() -> None:
     assert [task.node for task in cluster.tasks() if is_live(task)] == ["b"]
 
 
-def test_returning_task_is_kept_after_its_replacements_failed() -> None:
+@pytest.mark.parametrize("state", ["rejected", "failed"])
+def test_returning_task_is_kept_after_its_replacements_failed(state: str) -> None:
     cluster = Cluster("delay=0")
     cluster.wait(1, dead="a")
-    cluster.handle("report web.1#2 rejected\ndecide")
+    cluster.handle(f"report web.1#2 {state}\ndecide")
     cluster.wait(1)
     cluster.run()
     assert set(cluster.snapshot.tasks) == cluster.live() == cluster.original
@@ -369,6 +370,41 @@ def test_down_node_does_not_return_by_announcing_a_restart() -> None:
 def test_recorded_absence_does_not_shrink_once_the_tasks_are_replaced() -> None:
     cluster = Cluster()
     cluster.wait(40, dead="a")
+    cluster.run()
+    cluster.wait(1, dead="a")
     absence = cluster.snapshot.nodes[NodeId("a")].absence
     assert absence is not None
     assert absence.elapsed_s == 30
+
+
+def test_absence_is_not_recorded_for_tasks_that_were_already_replaced() -> None:
+    cluster = Cluster("")
+    cluster.wait(1, dead="a")
+    cluster.run()
+    cluster.wait(40, dead="a")
+    assert cluster.snapshot.nodes[NodeId("a")].absence == Absence()
+
+
+def test_hold_begins_when_gossip_declares_most_nodes_dead() -> None:
+    Cluster().check_replaced_after(180, dead="ab")
+
+
+def test_delay_includes_a_restart_that_never_ends() -> None:
+    cluster = Cluster()
+    cluster.wait(120, restarting="a")
+    assert cluster.is_untouched()
+    cluster.wait(1, restarting="a")
+    assert cluster.live() > cluster.original
+
+
+def test_node_that_falls_silent_much_later_puts_no_replacement_on_hold() -> None:
+    cluster = Cluster("replicas=3 label.hivewire.replacement-delay=60s")
+    cluster.wait(50, dead="a")
+    cluster.check_replaced_after(10, "b", dead="a")
+
+
+def test_crash_of_a_replacement_outlives_a_scale_down() -> None:
+    cluster = Cluster("")
+    cluster.wait(1, dead="a")
+    cluster.handle("report web.1#2 failed\nservice web replicas=0\nrun")
+    assert "web.1#2 FAILED" in cluster.handle("tasks")
