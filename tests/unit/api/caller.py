@@ -19,6 +19,8 @@ from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
 
 HOST_IMAGE = "host"
+SERIAL_JOB = {"ReplicatedJob": {"MaxConcurrent": 1}}
+"""The `Mode` of a job that runs one task at a time."""
 
 
 class Caller:

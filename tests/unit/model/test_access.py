@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import structs
 
 from cluster.api.admission.service_warnings import access_warnings
 from cluster.dispatch.snapshot_view import view_of
@@ -133,6 +134,8 @@ def test_guest_that_is_listed_without_its_node_causes_a_warning() -> None:
     )
     (warning,) = access_warnings(DB.spec, Snapshot(tasks=tasks_of([guest])))
     assert f"list it as api@{NODE}" in warning
+    for labels in ({ALLOW_LABEL: "web"}, {ANTI_SPOOFING_LABEL: "false"}):
+        assert not access_warnings(service("db", labels).spec, Snapshot(tasks=tasks_of([guest])))
 
 
 def test_ways_around_a_policy_cause_warnings() -> None:
@@ -142,6 +145,17 @@ def test_ways_around_a_policy_cause_warnings() -> None:
     assert access_warnings(router.spec, snapshot_of(DB)) == [warning]
     (warning,) = access_warnings(replace(DB.spec, ports=(PortSpec("tcp", 80),)), Snapshot())
     assert "published ports" in warning
+    assert access_warnings(replace(DB.spec, https=Https(("a.test",), 80)), Snapshot()) == [warning]
+    options = structs.replace(TASK.options, capabilities_added=("CAP_NET_ADMIN",))
+    (warning,) = access_warnings(replace(DB.spec, task=replace(TASK, options=options)), Snapshot())
+    assert "NET_ADMIN can remove the rules" in warning
+
+
+def test_router_causes_no_warning_without_a_restricted_neighbor() -> None:
+    router = service("vpn", {ANTI_SPOOFING_LABEL: "false"}).spec
+    detached = replace(DB, spec=replace(DB.spec, task=TaskSpec("image")))
+    earlier_spec = service("vpn", {ALLOW_LABEL: "web"})
+    assert not access_warnings(router, snapshot_of(service("web"), detached, earlier_spec))
 
 
 @pytest.mark.parametrize("options", [{}, {"encrypted": ""}])

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from cluster.state.changes import PutService
+from tests.fakes.backend import MemoryBackend
+from tests.fakes.specs import with_labels
 from tests.unit.api.caller import Caller, container, service_spec, update
 
 LABEL = {"hivewire.egress": "api.example.com:443"}
@@ -79,3 +84,14 @@ async def test_rollback_restores_the_policy_and_warns_of_tasks_that_bypass_it(ap
     await update(api, container(CapabilityAdd=["SYS_ADMIN"]))
     (warning,) = (await update(api, restricted(), rollback="previous"))["Warnings"]
     assert "until they are replaced: they run with the capability SYS_ADMIN" in warning
+
+
+async def test_task_that_bypasses_a_restored_policy_does_not_block_scaling(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    bypassing = service_spec(Labels={"hivewire.allow-socketcall": "true"})
+    await api.post("/services/create", bypassing, 201)
+    (service,) = backend.snapshot().services.values()
+    rolled_back = replace(service, spec=with_labels(service.spec, LABEL))
+    await backend.commit([PutService(rolled_back, expect=service.meta.version)])
+    await update(api, service_spec(Labels=LABEL, Mode={"Replicated": {"Replicas": 2}}))

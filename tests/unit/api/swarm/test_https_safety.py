@@ -23,11 +23,12 @@ from cluster.model.service import (
     UpdateState,
 )
 from cluster.state.changes import Change, PutService
+from cluster.state.snapshot import Snapshot
 from cluster.terminal.hostnames import format_hostnames
 from dataplane.memo import Memo
 from dataplane.proxy.table import RouteTable
 from tests.fakes.backend import MemoryBackend, make_node
-from tests.unit.api.caller import Caller
+from tests.unit.api.caller import Caller, update
 from tests.unit.api.swarm.https_services import (
     CA,
     fail_update,
@@ -167,3 +168,25 @@ async def test_drain_warns_that_the_node_denies_restricted_hostnames(api: Caller
     path = f"/nodes/{node['ID']}/update?version={node['Version']['Index']}"
     response = await api.client.post(path, json={**node["Spec"], "Availability": "drain"})
     assert "denies all clients that connect through" in await response.text()
+
+
+async def test_missing_secrets_are_reported_and_can_be_created_one_at_a_time(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", web(tls="passthrough"), 201)
+    await store_unchecked(backend, Https(("a.test",), 80, "site", "ca"))
+    await api.post("/configs/create", CA, 201)
+    await api.post("/secrets/create", secret("a.test"), 201)
+    assert MISSING in (await update(api, with_ca("ca")))["Warnings"]
+    await api.post("/secrets/create", CA, 201)
+    assert len(cluster_info(backend.snapshot()).https) == 1
+
+
+@pytest.mark.parametrize("client_ca", ["", "ca"])
+def test_published_backend_causes_a_warning_only_with_a_restriction(client_ca: str) -> None:
+    node = make_node(NodeId("w1"), "w1", Role.WORKER)
+    drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    https = Https(("a.test",), 80, "site", client_ca)
+    spec = ServiceSpec("web", TaskSpec("image"), ports=(PortSpec("tcp", 80),), https=https)
+    warnings = admission_warnings([spec], Snapshot(nodes={node.id: drained}))
+    assert ["also publishes its port 80" in it for it in warnings] == ([True] if client_ca else [])

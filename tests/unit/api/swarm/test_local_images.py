@@ -8,18 +8,20 @@ from typing import Any
 
 import pytest
 
+from cluster.api.admission.service_changes import update_change
 from cluster.api.local_images.tags import tag_changes
 from cluster.api.server import serve
 from cluster.cli.provision import drain
 from cluster.client.api import Client
 from cluster.control.image_copies import decide
+from cluster.images.reference import parse_reference
 from cluster.model.ids import NodeId
 from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.node import NodeState, Role
 from cluster.model.service import Platform
 from cluster.state.changes import PutNode, SetImageCopies, SetImageTag, SetNodeState
 from tests.fakes.backend import MemoryBackend, make_node
-from tests.unit.api.caller import Caller, container
+from tests.unit.api.caller import Caller, container, update
 
 NAME = "docker.io/library/web:1"
 OLD, NEW = (f"sha256:{digit * 64}" for digit in "12")
@@ -155,3 +157,46 @@ async def test_machine_rm_waits_for_an_image_that_no_service_uses(
         assert "image web:1" in await asyncio.to_thread(drain.obstacle, daemon, LOADER)
         await keep_image_on(backend, *backend.snapshot().nodes)
         assert not await asyncio.to_thread(drain.obstacle, daemon, LOADER)
+
+
+DATA = [{"Type": "volume", "Source": "data", "Target": "/data"}]
+GLOBAL: dict[str, object] = {"Mode": {"Global": {}}}
+
+
+@pytest.mark.parametrize(
+    ("before", "is_switched"),
+    [
+        (container(Image="web:1", Mounts=DATA), False),
+        (container(Image="web:0", Mounts=DATA), True),
+        (container(Image="web:1", Mounts=DATA) | GLOBAL, True),
+        (container(Image="web:1"), True),
+    ],
+)
+async def test_update_switches_to_an_upload_unless_replicas_with_data_keep_their_tag(
+    api: Caller, backend: MemoryBackend, before: dict[str, object], *, is_switched: bool
+) -> None:
+    await api.post("/services/create", before, 201)
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    await update(api, before | container(Image="web:1", Mounts=DATA))
+    assert image_of(await api.get("/services/web")) == (f"web:1@{OLD}" if is_switched else "web:1")
+
+
+async def test_uploaded_image_of_a_service_with_data_stays_local_in_an_update(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    await api.post("/services/create", container(Image="web:1", Mounts=DATA), 201)
+    await update(api, (await api.get("/services/web"))["Spec"])
+    (service,) = backend.snapshot().services.values()
+    assert service.spec.task.is_image_local
+
+
+async def test_update_finds_an_upload_that_only_this_managers_store_knows(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await deploy(api, "web:0")
+    snapshot = backend.snapshot()
+    (service,) = snapshot.services.values()
+    for images, expected in ((None, "web:1"), ({parse_reference(NAME): tag(OLD)}, f"web:1@{OLD}")):
+        change = update_change(service, container(Image="web:1"), snapshot, 0.0, images=images)
+        assert change.service.spec.task.image == expected

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -10,13 +11,15 @@ from hypothesis import strategies as st
 
 from cluster.control.orchestrator import _rollback_problem  # pyright: ignore[reportPrivateUsage]
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.ids import ServiceId
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.node import Role
 from cluster.model.service import Endpoint, Service
 from cluster.model.syntax.label_values import read_restriction
-from cluster.state.changes import AllocateService
+from cluster.state.changes import AllocateService, PutNode
 from dataplane.access import contains
-from tests.fakes.backend import MemoryBackend
+from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container, service_spec, update
+from tests.unit.api.swarm.https_services import version, web
 
 ADDRESS, FROM = "hivewire.port.8080.address", "hivewire.port.8080.from"
 OFFICE = {FROM: "203.0.113.0/28"}
@@ -64,8 +67,7 @@ async def test_ineffective_restriction_is_rejected(api: Caller, spec: object, me
 
 
 async def test_ipv6_only_port_needs_ipv6_clients(api: Caller) -> None:
-    version = str((await api.get("/swarm"))["Version"]["Index"])
-    await api.post("/swarm/update", {"IPv6Clients": False}, version=version)
+    await serve_ipv6(api, is_enabled=False)
     answer = await api.post("/services/create", publishing({ADDRESS: "2001:db8::5"}), 400)
     assert "--ipv6-clients" in answer["message"]
     answer = await api.post("/services/create", publishing({ADDRESS: "10.0.0.5,::1"}), 201)
@@ -76,8 +78,8 @@ async def test_restriction_applies_at_once_and_outlasts_the_ports_removal(
     api: Caller, backend: MemoryBackend
 ) -> None:
     service_id = ServiceId((await api.post("/services/create", publishing({}), 201))["ID"])
-    ports, version = stored(backend).spec.ports, stored(backend).meta.version
-    await backend.propose([AllocateService(service_id, Endpoint(ports), version)])
+    ports, index = stored(backend).spec.ports, stored(backend).meta.version
+    await backend.propose([AllocateService(service_id, Endpoint(ports), index)])
     for spec in (publishing(OFFICE), service_spec()):  # the allocator does not run
         assert not (await update(api, spec))["Warnings"]
         (port,) = (await api.get("/services/web"))["Endpoint"]["Ports"]
@@ -111,3 +113,60 @@ def test_list_admits_exactly_its_addresses(addresses: list[object]) -> None:
     cidrs = read_restriction(FROM, ",".join(listed), 32)
     assert all(contains(cidrs, address) for address in listed)
     assert not contains(cidrs, other)
+
+
+async def serve_ipv6(api: Caller, *, is_enabled: bool) -> None:
+    current = await version(api, "/swarm")
+    await api.post("/swarm/update", {"IPv6Clients": is_enabled}, version=current)
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [publishing({ADDRESS: "2001:db8::5"}), web("a.test", 1, tls="passthrough", **{"from": "::1"})],
+)
+async def test_ipv6_only_service_can_be_scaled_but_not_created_after_ipv6_is_disabled(
+    api: Caller, spec: dict[str, object]
+) -> None:
+    await serve_ipv6(api, is_enabled=True)
+    assert (await api.post("/services/create", spec, 201))["Warnings"] is None
+    await serve_ipv6(api, is_enabled=False)
+    await update(api, {**spec, "Mode": {"Replicated": {"Replicas": 2}}})
+    await api.delete("/services/web")
+    assert "admits only IPv6 clients" in await api.refused("POST", "/services/create", 400, spec)
+
+
+def sctp(*constraints: str, labels: dict[str, str] | None = None) -> dict[str, object]:
+    ports = [{"Protocol": "sctp", "TargetPort": 80, "PublishedPort": 8080}]
+    task = {
+        "ContainerSpec": {"Image": "host", "Args": ["sleep"]},
+        "Placement": {"Constraints": constraints},
+    }
+    return service_spec(Labels=labels, EndpointSpec={"Ports": ports}, TaskTemplate=task)
+
+
+async def test_ipv6_only_sctp_port_is_rejected(api: Caller) -> None:
+    await serve_ipv6(api, is_enabled=True)
+    message = await api.refused("POST", "/services/create", 400, sctp(labels={FROM: "::1"}))
+    assert "SCTP is served only over IPv4" in message
+
+
+async def test_new_sctp_port_needs_an_eligible_node_that_supports_it(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    node = make_node(NodeId("w1"), "w1", Role.WORKER, 2)
+    description = replace(node.description, has_sctp=True)
+    await backend.propose([PutNode(replace(node, description=description))])
+    await api.post("/services/create", service_spec(), 201)
+    on_manager, current = sctp("node.role==manager"), await version(api, "/services/web")
+    message = await api.refused("POST", "/services/web/update", 400, on_manager, version=current)
+    assert "no node that the service can run on supports sctp" in message
+    for spec in (sctp(), on_manager):
+        (warning,) = (await update(api, spec))["Warnings"]
+        assert warning.startswith("no tasks will be started on n1: ")
+
+
+async def test_dry_run_reports_the_ports_that_the_same_service_would_open(api: Caller) -> None:
+    await api.post("/services/create", service_spec("other"), 201)
+    await api.post("/services/create", publishing(OFFICE), 201)
+    answer = await update(api, publishing({}), dryRun="true")
+    assert answer["LoosensAccess"] == ["port 8080/tcp"]

@@ -14,12 +14,21 @@ from cluster.images.registry import AUTH_CHARS_MAX
 from cluster.images.store import ImageStore
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ServiceId
+from cluster.model.label_names import JOB_OF_LABEL
 from deploy.demo.registry import server
 from deploy.demo.registry.server import PASSWORD, USER
 from tests.fakes.backend import MemoryBackend
 from tests.support.overtaking import overtaken
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.api.caller import ALICE, Caller, auth, call_with, container, service_spec
+from tests.unit.api.caller import (
+    ALICE,
+    SERIAL_JOB,
+    Caller,
+    auth,
+    call_with,
+    container,
+    service_spec,
+)
 
 
 async def create(api: Caller, headers: dict[str, str]) -> str:
@@ -151,3 +160,40 @@ async def test_service_without_a_login_cannot_follow_a_concurrent_grant(
 
     with overtaken(backend, "propose", create_owner):
         await api.refused("POST", "/services/create", 403, body | {"Name": "thief"})
+
+
+@pytest.mark.parametrize(
+    ("parent", "image", "is_inherited"),
+    [
+        ("web", "one.example/b", True),
+        ("web", "two.example/b", False),
+        ("db", "one.example/b", False),
+    ],
+)
+async def test_derived_job_gets_only_its_parents_login_for_the_same_registry(
+    api: Caller, backend: MemoryBackend, parent: str, image: str, *, is_inherited: bool
+) -> None:
+    await call_with(api, "POST", "/services/create", ALICE, container(Image="one.example/a"))
+    job = container(Image=image) | {
+        "Name": "job",
+        "Labels": {JOB_OF_LABEL: parent},
+        "Mode": SERIAL_JOB,
+    }
+    job_id = ServiceId((await api.post("/services/create", job, 201))["ID"])
+    login = backend.snapshot().services[job_id].spec.task.registry_auth
+    assert login == (ALICE["X-Registry-Auth"] if is_inherited else "")
+
+
+@pytest.mark.parametrize(
+    ("headers", "last", "target"), [(ALICE, "2", "1"), (ALICE, "3", "2"), ({}, "2", "2")]
+)
+async def test_rollback_target_is_kept_only_if_nothing_but_the_login_changes(
+    api: Caller, headers: dict[str, str], last: str, target: str
+) -> None:
+    await api.post("/services/create", service_spec(Labels={"release": "1"}), 201)
+    for release, sent in (("2", {}), (last, headers)):
+        version = (await api.get("/services/web"))["Version"]["Index"]
+        path = f"/services/web/update?version={version}"
+        body = service_spec(Labels={"release": release})
+        assert (await call_with(api, "POST", path, sent, body))[0] == 200
+    assert (await api.get("/services/web"))["PreviousSpec"]["Labels"] == {"release": target}

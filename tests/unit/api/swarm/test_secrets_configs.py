@@ -6,8 +6,10 @@ from base64 import b64encode, urlsafe_b64encode
 
 import pytest
 
+from cluster.model.label_names import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.secret_config import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
-from tests.unit.api.caller import Caller, container, filters
+from cluster.model.stack.release import PEERS_HEADER
+from tests.unit.api.caller import SERIAL_JOB, Caller, call_with, container, filters, update
 
 GOLANG = {"Name": "golang"}
 
@@ -188,3 +190,84 @@ async def test_invalid_references_are_rejected(api: Caller) -> None:
     ):  # fmt: skip
         body = container(Secrets=secrets)
         assert message in await api.refused("POST", "/services/create", 400, body)
+
+
+@pytest.mark.parametrize(
+    ("labels", "mode", "is_updated"),
+    [
+        ({STACK_LABEL: "other"}, None, True),
+        ({STACK_LABEL: "shop"}, None, False),
+        ({}, SERIAL_JOB, True),
+        ({STACK_LABEL: "other"}, SERIAL_JOB, False),
+        ({JOB_OF_LABEL: "db"}, SERIAL_JOB, False),
+        ({STACK_LABEL: "other", SCHEDULE_LABEL: "manual"}, SERIAL_JOB, True),
+    ],
+)
+async def test_rotation_skips_the_deployed_stack_and_jobs_that_would_run_again(
+    api: Caller, labels: dict[str, str], mode: object, *, is_updated: bool
+) -> None:
+    first = await create(api, "secret", "key")
+    body = container(Secrets=[reference("Secret", first, "key")])
+    await api.post("/services/create", {**body, "Labels": labels, "Mode": mode}, 201)
+    second = await api.post("/hivewire/secrets/key/replace", {"Data": "Mg=="}, stack="shop")
+    assert await in_use(api, "web") == (second["ID"] if is_updated else first)
+
+
+@pytest.mark.parametrize(("kind", "other"), [("secret", "config"), ("config", "secret")])
+async def test_rotation_updates_only_the_services_that_use_the_object(
+    api: Caller, kind: str, other: str
+) -> None:
+    async def start(name: str, used_kind: str, used: str, used_as: str) -> str:
+        references = [reference(used_kind.title(), await create(api, used_kind, used), used_as)]
+        body = container(**{f"{used_kind.title()}s": references})
+        return str((await api.post("/services/create", {**body, "Name": name}, 201))["ID"])
+
+    user = await start("by-id", kind, "key", "alias")
+    await start("other-name", kind, "page", "page")
+    await start("other-kind", other, "key", "key")
+    answer = await api.post(f"/hivewire/{kind}s/key/replace", {"Data": "Mg=="})
+    assert answer["Services"] == [user]
+
+
+async def test_service_update_leaves_its_secret_unchanged(api: Caller) -> None:
+    body = container(Secrets=[reference("Secret", await create(api, "secret", "key"), "key")])
+    before = await api.get("/secrets/key")
+    await api.post("/services/create", body, 201)
+    await update(api, {**body, "Labels": {"a": "b"}})
+    assert await api.get("/secrets/key") == before
+
+
+async def deploy(api: Caller, *secrets: object) -> tuple[int, str]:
+    """Update the secrets of `web` as a stack deployment does, and return the response."""
+    path = f"/services/web/update?version={(await api.get('/services/web'))['Version']['Index']}"
+    body = container(Secrets=secrets)
+    status, answer = await call_with(api, "POST", path, {PEERS_HEADER: "web"}, body)
+    return status, str(answer)
+
+
+async def test_deployment_is_rejected_if_a_new_secret_was_removed(api: Caller) -> None:
+    key = await create(api, "secret", "key")
+    await api.post("/services/create", container(Secrets=[reference("Secret", key, "key")]), 201)
+    status, text = await deploy(api, reference("Secret", "x", "gone", "key"))
+    assert status == 400
+    assert "secret not found: gone" in text
+
+
+async def test_deployment_may_keep_an_earlier_version_that_the_service_has(api: Caller) -> None:
+    first = reference("Secret", await create(api, "secret", "key"), "key")
+    await api.post("/services/create", container(Secrets=[first]), 201)
+    await api.post("/hivewire/secrets/key/replace", {"Data": "Mg=="})
+    assert "updated by another client" in (await deploy(api, first))[1]
+    await update(api, container(), rollback="previous")
+    assert (await deploy(api, first))[0] == 200
+
+
+async def test_secret_that_succeeds_two_others_retires_the_values_of_both(api: Caller) -> None:
+    old = {name: await create(api, "secret", name, name.encode()) for name in ("a", "b")}
+    new = await create(api, "secret", "key")
+    before = [reference("Secret", identifier, name) for name, identifier in old.items()]
+    await api.post("/services/create", container(Secrets=before), 201)
+    await update(api, container(Secrets=[reference("Secret", new, "key", name) for name in old]))
+    for name in old:
+        path, body = "/hivewire/secrets/key/replace", spec("key", name.encode())
+        assert "retired value" in await api.refused("POST", path, 400, body, stack="shop")

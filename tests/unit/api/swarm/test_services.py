@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.model.ids import NodeId, ServiceId
+from cluster.model.label_names import JOB_OF_LABEL
 from cluster.model.node import Feature, NodeState, Role
 from cluster.model.service import (
     EndpointMode,
@@ -17,9 +18,10 @@ from cluster.model.service import (
     UpdateConfig,
     UpdateOrder,
 )
-from cluster.state.changes import PutNode, SetNodeState
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutNode, PutVolumeBinding, SetNodeState
 from tests.fakes.backend import MemoryBackend, make_node
-from tests.unit.api.caller import Caller, container, filters, service_spec
+from tests.unit.api.caller import SERIAL_JOB, Caller, container, filters, service_spec, update
 
 
 async def create(api: Caller, spec: object) -> ServiceId:
@@ -521,3 +523,56 @@ async def test_init_false_replaces_no_task_of_a_service_that_was_stored_without_
     tasks = set(backend.snapshot().tasks)
     await api.post("/services/web/update", spec, version=str(before.meta.version))
     assert set(backend.snapshot().tasks) == tasks
+
+
+async def test_name_is_generated_when_its_key_is_missing(api: Caller) -> None:
+    service_id = await create(api, {"TaskTemplate": service_spec()["TaskTemplate"]})
+    assert (await api.get(f"/services/{service_id}"))["Spec"]["Name"] == f"service-{service_id[:8]}"
+
+
+async def test_dry_run_rejects_a_name_in_use_and_a_port_without_ingress(api: Caller) -> None:
+    await create(api, service_spec("first"))
+    await api.refused("POST", "/services/create", 409, service_spec("FIRST"), dryRun="true")
+    await api.delete("/networks/ingress", 204)
+    published = _ports({"TargetPort": 80})
+    assert "ingress" in await api.refused("POST", "/services/create", 400, published, dryRun="true")
+
+
+async def test_rollback_of_update_settings_can_be_undone(api: Caller) -> None:
+    await create(api, service_spec())
+    await update(api, service_spec(UpdateConfig={"Parallelism": 3}))
+    updated = (await api.get("/services/web"))["Spec"]
+    for _ in range(2):
+        await update(api, updated, rollback="previous")
+    assert (await api.get("/services/web"))["Spec"] == updated
+
+
+def _with_volume(source: str) -> dict[str, object]:
+    return container(Mounts=[{"Type": "volume", "Source": source, "Target": "/data"}])
+
+
+@pytest.mark.parametrize(
+    ("spec", "parent", "expected"),
+    [(_with_volume("data"), "db", True), (_with_volume("data"), "", False), (_task(), "db", False)],
+)
+async def test_dry_run_reports_that_only_a_derived_job_with_a_volume_stops_its_parent(
+    api: Caller, spec: dict[str, object], parent: str, *, expected: bool
+) -> None:
+    labels = {JOB_OF_LABEL: parent} if parent else {}
+    job = {**spec, "Labels": labels, "Mode": SERIAL_JOB}
+    assert (await api.post("/services/create", job, dryRun="true"))["StopsParent"] is expected
+
+
+async def test_spec_that_would_hide_bound_data_is_rejected(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await create(api, _with_volume("data"))
+    (node,) = backend.snapshot().nodes
+    binding = VolumeBinding("data", "web", 1, node, "n1")
+    await backend.commit([PutVolumeBinding(binding)])
+    version = str((await api.get("/services/web"))["Version"]["Index"])
+    renamed = _with_volume("new")
+    message = await api.refused("POST", "/services/web/update", 400, renamed, version=version)
+    assert "web.1 would start without its data" in message
+    job = {**renamed, "Name": "job", "Labels": {JOB_OF_LABEL: "web"}, "Mode": SERIAL_JOB}
+    assert "would not see the data" in await api.refused("POST", "/services/create", 400, job)

@@ -232,3 +232,30 @@ async def test_missing_haproxy_is_reported(api: Caller, backend: MemoryBackend) 
     (found,) = find_problems(backend.snapshot(), Observations(backend.now(), info=info))
     assert "apt install" in found.remedy
     assert routing_stats(info, info.nodes[0].id, (), HaproxyStats()).lacks_haproxy
+
+
+async def test_service_that_needs_no_haproxy_ignores_its_absence(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await describe(backend, has_haproxy=False)
+    for spec in (web(), service_spec("plain")):
+        assert (await api.post("/services/create", spec, 201))["Warnings"] is None
+
+
+@pytest.mark.parametrize("before", [web(), service_spec()])
+async def test_service_that_starts_to_need_haproxy_is_rejected_without_it(
+    api: Caller, backend: MemoryBackend, before: dict[str, object]
+) -> None:
+    await api.post("/services/create", before, 201)
+    await describe(backend, has_haproxy=False)
+    assert "not installed on n1" in await refused_update(api, web(hsts="1h"))
+
+
+async def test_only_a_higher_revision_with_other_settings_asks_to_update_other_services(
+    api: Caller,
+) -> None:
+    await api.post("/services/create", web(), 201)
+    await api.post("/services/create", path(), 201)
+    assert await update(api, path(revision="1")) == []
+    await update(api, path(**OFFICE, revision="2"))
+    assert not any("update api too" in it for it in await update(api, web(replicas=2)))

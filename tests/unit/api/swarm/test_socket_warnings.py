@@ -27,3 +27,8 @@ async def test_unusable_socket_produces_warning(
         warnings: list[str] = (await api.post(f"/{kind}/create", body, 201))["Warnings"] or []
         found = [it for it in warnings if "Docker socket" in it]
         assert [str(advice) in it for it in found] == ([True] if advice else [])
+
+
+async def test_container_image_can_use_the_socket_without_a_user(api: Caller) -> None:
+    spec = container(Image="nginx", Mounts=[{"Type": "bind", "Source": SOCKET, "Target": SOCKET}])
+    assert "Docker socket" not in str((await api.post("/services/create", spec, 201))["Warnings"])

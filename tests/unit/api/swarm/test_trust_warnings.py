@@ -30,3 +30,4 @@ async def test_unconfined_net_admin_produces_warning(
         warnings: list[str] = (await api.post(f"/{kind}/create", body, 201))["Warnings"] or []
         found = [it for it in warnings if "trusted with its node" in it]
         assert [str(cause) in it for it in found] == ([True] if cause else [])
+        assert any("/dev/net/tun" in it for it in found) is ("MKNOD" in added)

@@ -1,4 +1,4 @@
-"""Users are warned when a host process occupies a published port."""
+"""Users are warned about occupied ports, missing node features and risky Traefik labels."""
 
 from __future__ import annotations
 
@@ -6,18 +6,28 @@ from dataclasses import replace
 
 import pytest
 
+from cluster.api.admission.port_checks import port_warnings
 from cluster.api.admission.service_warnings import capability_warnings
 from cluster.api.docker_json.task import task_view
 from cluster.dispatch.messages import MalformedMessageError, Registration, validated_registration
+from cluster.model.https.settings import Https
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.node import Feature, ListeningPort, NodeDescription, Role, port_conflicts
-from cluster.model.service import Endpoint, PortSpec, Service, ServiceSpec, TaskSpec
+from cluster.model.node import (
+    Feature,
+    ListeningPort,
+    NodeDescription,
+    NodeState,
+    Role,
+    port_conflicts,
+)
+from cluster.model.service import Endpoint, PortSpec, PublishMode, Service, ServiceSpec, TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.node.member.description import describe_node
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from dataplane.access import Access
 from tests.fakes.backend import MemoryBackend, make_node
+from tests.unit.api.caller import Caller, service_spec
 
 SSH = ListeningPort("tcp", 22, "sshd")
 NODES = {
@@ -94,3 +104,71 @@ def test_node_registers_with_an_sctp_listener_but_not_with_an_invalid_address() 
     for address in ("", "host", "fe80::1%\x1b"):
         with pytest.raises(MalformedMessageError, match="expected an IP address"):
             check(ListeningPort("tcp", 22, "sshd", address))
+
+
+def warnings_for(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    return capability_warnings(spec, snapshot, MemoryBackend().engine_info())
+
+
+@pytest.mark.parametrize(
+    ("port", "https", "is_reported"),
+    [
+        (PortSpec("tcp", 80, 80), None, True),
+        (PortSpec("tcp", 80, 80), Https(("a.test",), 80), False),
+        (PortSpec("tcp", 80, 22), Https(("a.test",), 80), True),
+        (PortSpec("tcp", 80, 22, mode=PublishMode.HOST), None, False),
+    ],
+)
+def test_port_conflict_is_not_reported_for_host_mode_or_the_proxys_port(
+    port: PortSpec, https: Https | None, *, is_reported: bool
+) -> None:
+    site = Service(ServiceId("s"), ServiceSpec("site", SPEC.task, https=https))
+    snapshot = Snapshot(nodes=NODES, services={site.id: site})
+    assert bool(warnings_for(replace(SPEC, ports=(port,)), snapshot)) is is_reported
+
+
+def test_warning_names_only_the_first_nodes() -> None:
+    nodes = {NodeId(it): make_node(NodeId(it), it, Role.WORKER) for it in "gfedcba"}
+    nodes = {key: replace(it, gossip_port=22) for key, it in nodes.items()}
+    (warning,) = warnings_for(SPEC, Snapshot(nodes=nodes))
+    assert "of a, b, c, d, e and 2 more, " in warning
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
+def test_missing_feature_is_not_reported_for_a_down_node(state: NodeState) -> None:
+    node = make_node(NodeId("a"), "w1", Role.WORKER)
+    node = replace(node, state=state, description=replace(node.description, features=frozenset()))
+    warnings = warnings_for(ServiceSpec("web", TaskSpec("nginx")), Snapshot(nodes={node.id: node}))
+    assert bool(warnings) is (state is NodeState.READY)
+
+
+TRAEFIK = {"traefik.enable": "True"}
+USES_VIP = {"traefik.swarm.lbswarm": "1"}
+STOP_DELAY = "hivewire.stop-delay=20s"
+
+
+@pytest.mark.parametrize(
+    ("labels", "mode", "advice"),
+    [
+        (TRAEFIK, "vip", [f"traefik.swarm.lbswarm=true, or {STOP_DELAY}"]),
+        (TRAEFIK | USES_VIP, "vip", []),
+        (TRAEFIK | USES_VIP, "dnsrr", [STOP_DELAY]),
+        (TRAEFIK | {"hivewire.stop-delay": "20s"}, "vip", []),
+        ({"traefik.enable": "false"}, "vip", []),
+    ],
+)
+async def test_traefik_backend_gets_a_warning_unless_updates_lose_no_requests(
+    api: Caller, labels: dict[str, str], mode: str, advice: list[str]
+) -> None:
+    spec = service_spec(Labels=labels, EndpointSpec={"Mode": mode})
+    warnings: list[str] = (await api.post("/services/create", spec, 201))["Warnings"] or []
+    assert [it.partition("Set the service label ")[2] for it in warnings] == advice
+
+
+@pytest.mark.parametrize("https", [None, Https(("a.test",), 80)])
+def test_container_on_port_80_is_reported_only_for_hostnames(https: Https | None) -> None:
+    ports = (PortSpec("tcp", 80, 80, mode=PublishMode.HOST),)
+    task = Task(TaskId("t"), ServiceId("t"), "box", SPEC.task, node=NodeId("a"), host_ports=ports)
+    snapshot = Snapshot(nodes=NODES, tasks=tasks_of([task]))
+    warnings = port_warnings(ServiceSpec("web", SPEC.task, https=https), None, snapshot)
+    assert ["container 'box'" in it for it in warnings] == ([True] if https else [])

@@ -37,6 +37,7 @@ async def test_only_a_change_of_update_settings_keeps_the_rollback_target(
         ("", "--mount-add src=data,dst=/data,ro", "changes the service's mounts"),
         ("", "--secret-add key", "changes the service's secrets"),
         ("--mode replicated-job", "--env-add A=1", "runs the job again"),
+        ("--mode replicated-job", "--label-add a=b", ""),
     ],
 )
 async def test_rollback_warns_about_mounts_secrets_and_jobs(

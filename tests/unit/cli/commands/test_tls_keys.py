@@ -11,10 +11,10 @@ from cluster.endpoint_records.issue import Issuer
 from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.https.settings import Https
 from cluster.model.ids import FileId, NodeId, ServiceId
-from cluster.model.node import Role
+from cluster.model.node import NodeState, Role
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec, TaskSpec
-from cluster.state.changes import PutCertificate, PutFile, PutNode, PutService
+from cluster.state.changes import PutCertificate, PutFile, PutNode, PutService, SetNodeState
 from tests.fakes.backend import make_node
 from tests.unit.cli.conftest import Shell
 
@@ -83,3 +83,34 @@ async def test_rotation_renews_certificates_and_serves_the_old_meanwhile(shell: 
     assert "new certificates for a.org." in await shell.run("swarm", "rotate-tls-keys")
     assert [it.name for it in due(shell.backend.snapshot(), 1.0)] == ["a.org"]
     assert key_counts(shell) == {"n1": 2, "w1": 2}
+
+
+async def test_down_node_neither_terminates_tls_nor_runs_tasks(shell: Shell) -> None:
+    await shell.backend.commit([SetNodeState(NodeId("w1"), NodeState.DOWN, "")])
+    assert "no node would be left" in await shell.run(*CONSTRAIN, "node.role==worker", code=1)
+    await shell.run("node", "update", "--availability", "drain", "n1")
+
+
+async def test_node_can_be_updated_while_the_only_tls_node_is_down(shell: Shell) -> None:
+    await shell.run(*CONSTRAIN, "node.role==worker")
+    await shell.backend.commit([SetNodeState(NodeId("w1"), NodeState.DOWN, "")])
+    await shell.run("node", "update", "--label-add", "a=b", "n1")
+
+
+async def test_passthrough_site_needs_no_tls_node(shell: Shell) -> None:
+    await shell.run("service", "rm", "a", "b")
+    labels = ("hivewire.https=c.org", "hivewire.https.port=80", "hivewire.https.tls=passthrough")
+    await shell.run("service", "create", "-d", *(f"--label={it}" for it in labels), "host", "true")
+    await shell.run(*CONSTRAIN, "node.labels.a==b")
+
+
+@pytest.mark.parametrize(
+    ("removed", "advice"), [("a", "secrets manually: pair"), ("b", "to replace the ACME keys")]
+)
+async def test_node_rm_names_only_the_kind_of_key_in_use(
+    shell: Shell, removed: str, advice: str
+) -> None:
+    await shell.run("service", "rm", removed)
+    output = await shell.run("node", "rm", "--force", "w1")
+    (warning,) = (it for it in output.splitlines() if "TLS keys" in it)
+    assert warning.endswith(advice)

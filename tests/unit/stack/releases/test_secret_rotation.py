@@ -17,8 +17,9 @@ from cluster.api.admission import rotation
 from cluster.api.admission.retired_secrets import check_content, retired_by
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.protocol_level import check_features
-from cluster.model.secret_config import RETIRED_VALUES, FileKind
+from cluster.model.secret_config import EMPTY_TEMPLATE, RETIRED_VALUES, FileKind
 from cluster.state.apply import apply
 from cluster.state.changes import Change, PutNetwork
 from tests.unit.cli.conftest import Shell
@@ -280,3 +281,78 @@ async def test_missing_file_of_a_certificate_is_not_skipped_as_unused(shop: Shop
     project = {"services": {"web": web}, "secrets": {"key": {"file": "typo"}}}
     write("compose.yaml", json.dumps(project))
     assert "failed to read" in await shop.run("stack deploy --dry-run shop", code=1)
+
+
+async def test_value_of_another_secret_is_not_retired(shop: Shop) -> None:
+    await shop.run("secret create other -", stdin="shared")
+    await shop.rotate("second")
+    write("key", "shared")
+    await shop.deploy()
+    assert shop.value() == "shared"
+
+
+async def test_config_does_not_share_retired_values_with_a_secret_of_its_name(shop: Shop) -> None:
+    await shop.rotate("second")
+    web = {"image": "host", "command": "serve", "configs": ["key"]}
+    project = {"services": {"web": web}, "configs": {"key": {"name": "shop_key", "file": "key"}}}
+    write("other.yaml", json.dumps(project))
+    await shop.run("stack deploy --detach -c other.yaml other")
+    files = shop.shell.backend.snapshot().files.values()
+    assert not any(it.retired for it in files if it.kind is FileKind.CONFIG)
+
+
+async def test_secret_can_become_empty_again(shop: Shop) -> None:
+    for value in ("", "second", ""):
+        write("key", value)
+        await shop.deploy()
+    assert shop.value() == EMPTY_TEMPLATE.decode()
+
+
+async def test_value_that_was_current_last_is_forgotten_last(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.api.admission.retired_secrets.RETIRED_VALUES_MAX", 1)
+    await shop.rotate("second")
+    await shop.run("secret update --detach --rollback shop_key")
+    await shop.rotate("third")
+    await shop.run("secret rm shop_key@1")
+    assert RETIRED in await shop.refusal()
+
+
+async def test_refusal_suggests_creating_a_secret_whose_current_version_was_removed(
+    shop: Shop,
+) -> None:
+    await shop.rotate("second")
+    await shop.run("service rm shop_web")
+    await shop.run("secret rm shop_key")
+    await shop.follow(await shop.refusal())
+    await shop.deploy()
+    assert shop.value() == "first"
+
+
+@pytest.mark.parametrize(
+    ("existing", "commands"),
+    [("first", ["service update"]), ("other", ["secret update", "service update"])],
+)
+async def test_refusal_suggests_only_the_needed_commands_if_the_new_name_exists(
+    shop: Shop, existing: str, commands: list[str]
+) -> None:
+    await shop.rotate("second")
+    label = f"{STACK_LABEL}=shop"
+    await shop.run(f"secret create --label {label} shop_renamed -", stdin=existing)
+    error = await shop.refusal(name="renamed")
+    assert re.findall(r"`hivewire (\w+ \w+)", error) == commands
+    await shop.follow(error)
+    assert shop.value() == "first"
+
+
+async def test_secret_that_a_service_keeps_may_have_the_retired_value_of_another(
+    shop: Shop,
+) -> None:
+    write("key", "second")
+    write("previous", "first")
+    secrets = {"key": {"file": "key"}, "previous": {"file": "previous"}}
+    for command in ("serve", "serve --verbose"):
+        web = {"image": "host", "command": command, "secrets": list(secrets)}
+        write("both.yaml", json.dumps({"services": {"web": web}, "secrets": secrets}))
+        await shop.run("stack deploy --detach -c both.yaml shop")
