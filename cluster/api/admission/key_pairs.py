@@ -48,7 +48,13 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
         raise InvalidArgumentError(
             f"secret {https.secret} has no private key: expected an unencrypted key in PEM format"
         ) from error
-    if _encoded(key) != _encoded(certificate.public_key()):
+    try:
+        certified_key = certificate.public_key()
+    except _UNREADABLE as error:
+        raise InvalidArgumentError(
+            f"the certificate in secret {https.secret} has an unsupported public key: {error}"
+        ) from error
+    if _encoded(key) != _encoded(certified_key):
         raise InvalidArgumentError(
             f"the private key in secret {https.secret} does not match its first certificate"
         )
@@ -67,7 +73,7 @@ def check_key_pair(https: Https, snapshot: Snapshot, now: float) -> None:
 def _certificates(name: str, data: bytes) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(data)
-    except ValueError as error:
+    except (ValueError, x509.InvalidVersion) as error:
         raise InvalidArgumentError(f"secret {name} has no certificate in PEM format") from error
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 from base64 import b64encode
 
 import pytest
@@ -149,3 +150,21 @@ async def test_failed_order_causes_a_warning_only_if_the_service_lacks_a_certifi
     await backend.commit([PutCertificate(certificate)])
     warnings: list[str] = (await update(api, spec))["Warnings"] or []
     assert [it.endswith("Last failure: no route") for it in warnings] == [True] * is_reported
+
+
+@pytest.mark.parametrize(
+    ("valid", "invalid", "message"),
+    [
+        pytest.param("a003020102", "a003020105", "has no certificate", id="version"),
+        pytest.param("2a8648ce3d0201", "2a8648ce3d0209", "unsupported public key", id="key-type"),
+    ],
+)
+async def test_unreadable_certificate_is_rejected_as_invalid(
+    api: Caller, valid: str, invalid: str, message: str
+) -> None:
+    pair = authority().issue("a.test")
+    der = ssl.PEM_cert_to_DER_cert(pair.chain.decode())
+    pem = ssl.DER_cert_to_PEM_cert(der.replace(bytes.fromhex(valid), bytes.fromhex(invalid), 1))
+    data = b64encode(pem.encode() + pair.key).decode()
+    await api.post("/secrets/create", {"Name": "site", "Data": data}, 201)
+    assert message in await api.refused("POST", "/services/create", 400, web())
