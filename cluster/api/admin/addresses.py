@@ -188,9 +188,8 @@ async def _ask(
             return await _local_states(backend, new)
         async with calls, asyncio.timeout(NODE_TIMEOUT_S), api.request("GET", target) as body:
             return decode_states_untrusted(await api.read_untrusted(body))
-    except* (ClusterError, OSError):
-        pass
-    return {}
+    except (ClusterError, OSError):
+        return {}
 
 
 def decode_states_untrusted(body: bytes) -> _States:

@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 
-from cluster.aio.task_group import TaskGroup, ungrouped
+from cluster.aio.task_group import TaskGroup
 from cluster.api.admin.diagnostics import DOCTOR_PATH
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.diagnose import steps
@@ -169,11 +169,10 @@ def _node_of(backend: StoreLocalAndRemote, case: Case, task: Task) -> NodeApi:
 
 
 async def _response(node: NodeApi, call: Awaitable[_T]) -> _T:
-    """Await a call to a node with a timeout, and raise its `ClusterError` outside any group."""
+    """Await a call to a node with a timeout."""
     try:
         async with asyncio.timeout(NODE_TIMEOUT_S):
-            with ungrouped():
-                return await call
+            return await call
     except TimeoutError:
         raise UnavailableError(f"node {node.name} did not finish its probes in time") from None
 

@@ -79,7 +79,7 @@ async def collect(backend: StoreAndRemote, *, with_open: bool = False) -> Summar
                 flows = await NodeApi(backend, node).get(path, NodeFlows)
             if not is_oversized(flows):
                 reports[node.id] = Report(flows, backend.now())
-        except* (ClusterError, OSError):
+        except (ClusterError, OSError):
             pass  # the summary names the node
 
     snapshot = backend.snapshot()

@@ -19,7 +19,7 @@ from typing import TypeVar
 import h11
 import msgspec
 
-from cluster.aio.task_group import TaskGroup
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.model.errors import ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId
@@ -157,7 +157,7 @@ class _ErrorBody(msgspec.Struct):
 class NodeApi:
     """A client for one node's API.
 
-    Methods raise `ClusterError`, possibly inside an exception group.
+    Methods raise `ClusterError`, never an exception group.
     """
 
     def __init__(
@@ -211,13 +211,12 @@ class NodeApi:
         """
         headers = {"Transfer-Encoding": "chunked", "Content-Type": content_type} if body else {}
         async with open_node_call(self._backend, self.id) as call:
-            async with TaskGroup() as group:  # a node whose disk is full responds during the upload
-                sending = group.create_task(call.send(method, path, headers, body))
-                try:
-                    status, _ = await call.read_head_untrusted()
-                except UnavailableError as error:
-                    raise self._disconnected() from error
-                sending.cancel()
+            with ungrouped():
+                # A node whose disk is full responds during the upload.
+                async with TaskGroup() as group:
+                    sending = group.create_task(call.send(method, path, headers, body))
+                    status = await self._status(call)
+                    sending.cancel()
             if status != HTTPStatus.OK:
                 error_body = await self.decode_untrusted(self._body(call), _ErrorBody)
                 raise ConflictError(f"node {self.name}: {loggable(error_body.message)}")
@@ -247,6 +246,13 @@ class NodeApi:
             return msgspec.json.decode(data, type=kind)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UnavailableError(f"node {self.name} sent an invalid response") from error
+
+    async def _status(self, call: NodeCall) -> int:
+        try:
+            status, _ = await call.read_head_untrusted()
+        except UnavailableError as error:
+            raise self._disconnected() from error
+        return status
 
     async def _body(self, call: NodeCall) -> AsyncIterator[bytes]:
         try:

@@ -138,8 +138,7 @@ class BlobRelay:
         The leader's audit does not wait for other downloads, which could otherwise make it fail.
 
         Raises:
-            ClusterError: If the source is unreachable or does not have the blob. The error may be
-                inside an exception group.
+            ClusterError: If the source is unreachable or does not have the blob.
         """
         if source == self._backend.membership().node:
             async with _read_stored(self._backend, image, blob, with_spares=with_spares) as chunks:

@@ -122,9 +122,8 @@ async def _containers_of(
     try:
         async with asyncio.timeout(LISTING_TIMEOUT_S):
             return await NodeApi(backend, node).get(path, list[_Container])
-    except* (ClusterError, OSError):
-        pass  # a node that is down must not block an update
-    return None
+    except (ClusterError, OSError):
+        return None  # a node that is down must not block an update
 
 
 def _replica_suffix(spec: ServiceSpec, volume: _AnonymousVolume) -> tuple[str, str]:

@@ -114,9 +114,8 @@ async def _volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolum
         async with asyncio.timeout(LISTING_TIMEOUT_S):
             listing = await NodeApi(backend, node).get("/volumes", _Listing)
             return {it.name: it for it in listing.volumes}
-    except* (ClusterError, OSError):
-        pass
-    return None
+    except (ClusterError, OSError):
+        return None
 
 
 async def report_departure(backend: RemoteNodes, node: Node, volume: str, slots: list[str]) -> None:
@@ -126,7 +125,7 @@ async def report_departure(backend: RemoteNodes, node: Node, volume: str, slots:
         async with asyncio.timeout(LISTING_TIMEOUT_S):
             if node.state is NodeState.READY:
                 await NodeApi(backend, node).post(path, {"Slots": slots})
-    except* (ClusterError, OSError):
+    except (ClusterError, OSError):
         pass  # the node is unreachable
 
 

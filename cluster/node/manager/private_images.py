@@ -149,6 +149,5 @@ class _AllNodes:
     async def read_blob(
         self, source: NodeId, image: str, blob: str
     ) -> AsyncGenerator[AsyncIterator[bytes]]:
-        with ungrouped():
-            async with self.blobs.read_blob(source, image, blob, with_spares=True) as chunks:
-                yield chunks
+        async with self.blobs.read_blob(source, image, blob, with_spares=True) as chunks:
+            yield chunks

@@ -6,6 +6,7 @@ import asyncio
 import os
 import pty
 import re
+import socket
 import subprocess
 import sys
 from dataclasses import replace
@@ -19,6 +20,7 @@ from cluster.cli.commands.backup import warn_of_other_copies
 from cluster.client.api import Client
 from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError
+from cluster.model.ids import NodeId
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import BeginMove, Change, DeleteNode, PutVolumeBinding
 from cluster.state.kept_hostnames import hostnames_of_copy
@@ -100,6 +102,21 @@ async def test_volume_with_driver_options_is_not_replaced(
     error = (await volume(shell, "restore data --node w1 -f", SMALL, code=1)).stderr
     assert "driver options" in error
     assert "Nothing was changed" in error
+
+
+async def test_restore_says_that_nothing_changed_if_the_node_disconnects_during_the_checks(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect_and_close(_: NodeId) -> socket.socket:
+        ours, theirs = socket.socketpair()
+        theirs.close()
+        return ours
+
+    monkeypatch.setattr(shell.backend, "connect_node", connect_and_close)
+    error = (await volume(shell, "restore data --node w1 -f", SMALL, code=1)).stderr
+    assert "lost the connection to node w1" in error
+    assert "Nothing was changed" in error
+    await assert_unchanged(shell, tmp_path)
 
 
 async def test_export_warns_if_the_volume_is_in_use(shell: Shell) -> None:
