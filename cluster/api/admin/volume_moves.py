@@ -25,7 +25,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.storage import StorageTimeoutError
-from cluster.aio.task_group import TaskGroup, causes
+from cluster.aio.task_group import TaskGroup, ungrouped
 from cluster.aio.waiting import wait_until
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -260,11 +260,11 @@ class _Mover:
     async def run(self) -> None:
         """Move the volumes, and report the result to the client."""
         try:
-            await self._transfer()
-        except* ClusterError as errors:
-            cause = causes(errors)[0]
-            logger.warning("volume move failed: volume=%s error=%s", self._name, cause)
-            text = f"failed to move volume {self._name}: {cause}\n{self._outcome}."
+            with ungrouped():
+                await self._transfer()
+        except ClusterError as error:
+            logger.warning("volume move failed: volume=%s error=%s", self._name, error)
+            text = f"failed to move volume {self._name}: {error}\n{self._outcome}."
             await self._report(MoveProgress(error=text))
         else:
             logger.info("volume moved: volume=%s node=%s", self._name, self._target.id)

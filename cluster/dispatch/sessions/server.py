@@ -225,6 +225,7 @@ class SessionServer:
             identity: The identity from the node's TLS certificate.
             address: The connection's source IP address.
         """
+        failure: BaseException | None = None
         try:
             hello = await self._receive_hello(channel, identity.node)
             host_id = hello.registration.description.host_id
@@ -235,7 +236,9 @@ class SessionServer:
                 "session disconnected: node=%s reason=%s", identity.node, loggable(first_of(errors))
             )
         except* (SessionClosedError, MalformedMessageError, TimeoutError) as errors:
-            await self._end(channel, identity.node, first_of(errors))
+            failure = first_of(errors)
+        if failure is not None:
+            await self._end(channel, identity.node, failure)
 
     async def reject_removed(self, channel: Channel, identity: PeerIdentity) -> None:
         """Close a new session, notifying the node that it was removed from the cluster."""

@@ -323,6 +323,7 @@ class MembershipLifecycle:
         self._restarting = None
         self._absent.clear()
         self.present.set()
+        is_damaged = False
         try:
             async with TaskGroup() as group:
                 running = group.create_task(member.run())
@@ -338,11 +339,13 @@ class MembershipLifecycle:
             self._restarting = member.record
             self.member = None
             self.present.clear()
-            await asyncio.sleep(RECHECK_S)
+            is_damaged = True
         finally:
             if (agent := member.agent) is not None:
                 self.absences.remember(agent.peer.members(), (it.id for it in agent.info.nodes))
             await member.close()
+        if is_damaged:
+            await asyncio.sleep(RECHECK_S)
 
     async def _force_new_cluster(self, request: InitRequest) -> NodeId:
         member = self.member
