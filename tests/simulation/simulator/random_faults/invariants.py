@@ -97,18 +97,29 @@ class Invariants:
             self._rows += 1
 
     def _check_addresses(self) -> None:
-        owners: dict[tuple[str, object], str] = {}
+        owners: dict[tuple[str, object], tuple[Machine, str]] = {}
         for machine in self._machines:
             running = {it.task_id for it in machine.runtime.running() if machine.is_on}
             for sandbox in (it for it in machine.driver.plan.sandboxes if it.id in running):
                 addresses: list[tuple[str, object]] = [("", sandbox.gateway_address)]
                 addresses += [(it.network, it.address) for it in sandbox.interfaces]
-                for address in addresses:
-                    if (
-                        address[1]
-                        and (owner := owners.setdefault(address, sandbox.id)) != sandbox.id
-                    ):
+                for address in (it for it in addresses if it[1]):
+                    other, owner = owners.setdefault(address, (machine, sandbox.id))
+                    if owner == sandbox.id:
+                        continue
+                    if not (self._has_cut_off(machine, other) or self._has_cut_off(other, machine)):
                         self._world.fail(f"{owner} and {sandbox.id} both use {address[1]}")
+
+    def _has_cut_off(self, machine: Machine, removed: Machine) -> bool:
+        """Return whether a machine exchanges no traffic with another, which has been removed.
+
+        The addresses of a removed node are free at once, although its tasks need time to stop.
+        """
+        for it in self._machines:
+            self._check_state(it)
+        peers = {str(peer.address) for peer in machine.driver.plan.peers}
+        is_peer = machine is removed or removed.address in peers
+        return not is_peer and not is_member(removed, self._latest())
 
     def _check_state(self, machine: Machine) -> None:
         state = Snapshot() if machine.node is None else machine.node.snapshot()
