@@ -41,6 +41,21 @@ def term_of(world: World) -> int:
     return max(node.core.term for node in world.nodes.values())
 
 
+def play_failover(world: World, detection_s: float = 0.0) -> None:
+    """Allow the time to detect a failed leader, and then one timeout for each election.
+
+    About one election in thirty ends in a split vote, so no fixed time is enough for every seed.
+    """
+    term = term_of(world)
+    world.play(detection_s + 0.5)
+    for elections in range(1, ELECTIONS_MAX + 1):
+        world.play(CONFIG.election_timeout_s_max)
+        leader = world.leader()
+        is_elected = leader is not None and leader.core.term > term
+        if is_elected or term_of(world) < term + elections:
+            return
+
+
 def test_leader_stays_while_its_event_loop_is_blocked(world: World) -> None:
     leader, term = leader_of(world), term_of(world)
 
@@ -95,7 +110,7 @@ def test_dead_host_is_replaced_within_the_election_timeout(world: World, stall_s
     world.play(stall_s)
 
     leader.cut_power()
-    world.play(FAILOVER_S)
+    play_failover(world)
 
     assert leader_of(world) is not leader
 
@@ -117,7 +132,7 @@ def test_hung_leader_is_replaced_after_the_busy_timeout(world: World) -> None:
     leader = leader_of(world)
 
     leader.stall(60.0)
-    world.play(CONFIG.busy_timeout_s + FAILOVER_S)
+    play_failover(world, CONFIG.busy_timeout_s + CONFIG.election_timeout_s_max)
 
     assert leader_of(world) is not leader
     world.settle()
@@ -128,7 +143,7 @@ def test_restarted_leader_is_not_mistaken_for_a_busy_one(world: World) -> None:
 
     world.crash(node_id)
     world.boot(node_id)
-    world.play(CONFIG.election_timeout_s_max + FAILOVER_S)
+    play_failover(world, CONFIG.election_timeout_s_max)
 
     assert leader_of(world).core.term > term
 
