@@ -47,7 +47,15 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.label_names import CONTAINER_NAME_LABEL
-from cluster.model.task import Task, container_id, is_ended, is_standalone, slot_name, task_name
+from cluster.model.task import (
+    Task,
+    TaskState,
+    container_id,
+    is_ended,
+    is_standalone,
+    slot_name,
+    task_name,
+)
 from cluster.runtime.base import TaskRuntimeError
 
 GRACE_S_MAX = 24 * 3600
@@ -295,6 +303,18 @@ def _check_has_no_containers(backend: LocalNode, action: str) -> None:
         )
 
 
+def _check_is_not_being_prepared(local: LocalTasks, name: str) -> None:
+    """Raise UnavailableError if a name or ID prefix is that of a container which is not ready.
+
+    After a power loss, a node can prepare a standalone container again whose creation succeeded.
+    """
+    for task in local.assignment.tasks.values():
+        is_pending = task.status.state < TaskState.READY and task.desired_state < TaskState.REMOVE
+        is_named = name == task_name(task) or container_id(task.id).startswith(name)
+        if name and is_named and is_pending and is_standalone(task):
+            raise UnavailableError(f"container {name} is being prepared. Try again in a moment")
+
+
 def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     """Find a container on this node by ID, name or ID prefix.
 
@@ -308,8 +328,8 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
     Raises:
         NotFoundError: If no container matches.
         InvalidArgumentError: If several containers match.
-        UnavailableError: If the node does not know its containers now. They may be running, and
-            clients take the status 404 for proof that one is gone.
+        UnavailableError: If the node does not know its containers now, or is preparing this one.
+            Clients take the status 404 for proof that a container is gone.
     """
     if (agent := backend.agent()) is None:
         _check_has_no_containers(backend, f"look up container {text}")
@@ -327,6 +347,7 @@ def find_container(backend: LocalNode, text: str) -> tuple[LocalTasks, Task]:
         or [task for task in tasks if text and container_id(task.id).startswith(text)]
     )
     if not found:
+        _check_is_not_being_prepared(local, name)
         raise NotFoundError(f"No such container: {text}")
     if len(found) > 1:
         raise InvalidArgumentError(f"multiple IDs found with provided prefix: {text}")

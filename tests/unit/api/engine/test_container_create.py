@@ -59,6 +59,19 @@ async def test_container_is_created_started_and_removed(
     assert not backend.snapshot().tasks
 
 
+async def test_container_that_is_prepared_again_does_not_count_as_gone(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    """A node does that after a power loss. `docker rm --force` would take 404 for a success."""
+    task = await created(api, backend)
+    preparing = replace(task, status=TaskStatus(TaskState.PREPARING, backend.now()))
+    await backend.commit([DeleteTask(task.id), PutTask(preparing)])
+    for name in ("box", container_id(task.id), container_id(task.id)[:12]):
+        error = await api.refused("DELETE", f"/containers/{name}?force=1", 503)
+        assert "is being prepared" in error
+    await api.refused("DELETE", "/containers/other?force=1", 404)
+
+
 async def test_create_fails_when_container_is_removed_before_ready(
     api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
