@@ -169,7 +169,9 @@ class Operator:
         # Like Docker, a node without a working manager refuses this route with 403 instead of 503.
         is_network_refused = (status, path) == (HTTPStatus.FORBIDDEN, "/networks/create")
         has_no_manager = is_network_refused and "predefined" not in message
-        if status == HTTPStatus.SERVICE_UNAVAILABLE or has_no_manager:
+        # A manager whose clock is wrong refuses the certificate of the node that asks it.
+        is_clock_wrong = "check the clocks of both nodes" in message
+        if status == HTTPStatus.SERVICE_UNAVAILABLE or has_no_manager or is_clock_wrong:
             is_explained = self.disturbances.explains_failure(machine, sent_at)
             raise (
                 FaultError(outcome) if is_explained else RequestError(f"without a fault: {outcome}")
