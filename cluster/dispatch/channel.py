@@ -9,7 +9,7 @@ import asyncio
 import socket
 from asyncio import trsock
 from enum import IntEnum
-from typing import Protocol, cast
+from typing import Protocol
 
 import aiohttp
 from aiohttp import web
@@ -144,18 +144,3 @@ def notice_dead_peer(tcp: object) -> None:
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_IDLE_S)
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_INTERVAL_S)
     tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_COUNT)
-
-
-def first_of(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first leaf exception of a possibly nested exception group."""
-    leaves: list[BaseException] = []
-    _collect(errors, leaves)
-    return leaves[0]
-
-
-def _collect(errors: BaseExceptionGroup[BaseException], leaves: list[BaseException]) -> None:
-    for error in errors.exceptions:
-        if isinstance(error, BaseExceptionGroup):
-            _collect(cast("BaseExceptionGroup[BaseException]", error), leaves)
-        else:
-            leaves.append(error)

@@ -16,8 +16,8 @@ from random import Random
 from typing import assert_never
 
 from cluster.aio.overload import OverloadMeter
-from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
+from cluster.aio.task_group import TaskGroup, causes
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
 from cluster.dispatch.cluster_info import patch
 from cluster.dispatch.inbox import AssignmentInbox, SequenceError
 from cluster.dispatch.messages import (
@@ -246,7 +246,7 @@ class ClientSession:
 
 
 def _lost(errors: BaseExceptionGroup[BaseException]) -> SessionLostError:
-    match first_of(errors):
+    match causes(errors)[0]:
         case SessionLostError() as lost:
             return lost
         case ChannelClosedError() as closed:

@@ -18,8 +18,8 @@ import socket
 from contextlib import suppress
 
 from cluster.aio.connection import is_shut_down, wait_for_shutdown
-from cluster.aio.task_group import TaskGroup
-from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
+from cluster.aio.task_group import TaskGroup, causes
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
 from cluster.dispatch.messages import MalformedMessageError
 
 logger = logging.getLogger(__name__)
@@ -54,7 +54,7 @@ async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> 
                 for task in tasks:
                     task.cancel()
     except* (ChannelClosedError, MalformedMessageError, OSError) as errors:
-        logger.debug("tunnel closed: reason=%s", first_of(errors))
+        logger.debug("tunnel closed: reason=%s", causes(errors)[0])
     finally:
         local.close()
         await channel.close(CloseCode.NORMAL, "")

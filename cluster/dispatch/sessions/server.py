@@ -20,10 +20,10 @@ from random import Random
 from typing import Annotated, assert_never
 
 from cluster.aio.overload import OverloadMeter
-from cluster.aio.task_group import TaskGroup
+from cluster.aio.task_group import TaskGroup, causes
 from cluster.ca.certificates import PeerIdentity
 from cluster.control.liveness import LivenessSample
-from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode, first_of
+from cluster.dispatch.channel import Channel, ChannelClosedError, CloseCode
 from cluster.dispatch.messages import (
     Challenge,
     ChallengeAck,
@@ -233,10 +233,12 @@ class SessionServer:
             await self._serve(channel, identity, hello, address)
         except* ChannelClosedError as errors:
             logger.info(
-                "session disconnected: node=%s reason=%s", identity.node, loggable(first_of(errors))
+                "session disconnected: node=%s reason=%s",
+                identity.node,
+                loggable(causes(errors)[0]),
             )
         except* (SessionClosedError, MalformedMessageError, TimeoutError) as errors:
-            failure = first_of(errors)
+            failure = causes(errors)[0]
         if failure is not None:
             await self._end(channel, identity.node, failure)
 
