@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from cluster.client.errors import EXIT_INTERRUPTED, CliError, reject_empty
+from cluster.client.errors import EXIT_INTERRUPTED, CliError
 from cluster.model.version import VERSION
+from cluster.terminal.empty_values import reject_empty_values
 from cluster.terminal.go_flags import translate_flags
 
 if TYPE_CHECKING:
@@ -121,6 +122,16 @@ def _check_platform(platform: str, command: str) -> None:
         )
 
 
+def _prepare_arguments(
+    command: click.Command, context: click.Context, arguments: list[str]
+) -> list[str]:
+    """Apply the syntax that all commands share, and return the arguments for click."""
+    translated = translate_flags(command, context, arguments)
+    if not context.resilient_parsing:  # shell completion
+        reject_empty_values(command, context, translated)
+    return translated
+
+
 class _Commands(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         return sorted(_COMMANDS)
@@ -134,7 +145,7 @@ class _Commands(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         gc.set_threshold(_YOUNG_OBJECTS_MAX)
-        return super().parse_args(ctx, translate_flags(self, ctx, args))
+        return super().parse_args(ctx, _prepare_arguments(self, ctx, args))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -147,7 +158,7 @@ class _Commands(click.Group):
             name, command, rest = super().resolve_command(ctx, args)
         except click.NoSuchCommand:  # click suggests only commands that are already imported
             raise click.NoSuchCommand(args[0], possibilities=_COMMANDS, ctx=ctx) from None
-        return name, command, translate_flags(command, ctx, rest) if command else rest
+        return name, command, _prepare_arguments(command, ctx, rest) if command else rest
 
     def invoke(self, ctx: click.Context) -> object:
         try:
@@ -187,7 +198,6 @@ class _Commands(click.Group):
     "-H",
     "--host",
     default="",
-    callback=reject_empty,
     metavar="URL",
     help="Daemon to connect to: unix://PATH, ssh://[USER@]HOST[:PORT][/SOCKET] or "
     "tcp://HOST:PORT. Defaults to HIVEWIRE_HOST, DOCKER_HOST, the default context or the local "
@@ -197,7 +207,6 @@ class _Commands(click.Group):
     "-c",
     "--context",
     default="",
-    callback=reject_empty,
     metavar="NAME",
     help="Saved context or Docker context to connect with. Defaults to HIVEWIRE_CONTEXT, "
     "DOCKER_CONTEXT or the choice of `hivewire context use`.",

@@ -60,29 +60,12 @@ def without_grpc_status(message: str) -> str:
     return _GRPC_STATUS.sub("", message)
 
 
-def reject_empty(context: click.Context, parameter: click.Parameter, value: str) -> str:
-    """Return the value of a parameter that selects a command's target. For click's `callback`.
-
-    An unset shell variable expands to an empty value, which must not select the default target.
-
-    Raises:
-        click.BadParameter: If the command line has an empty value.
-    """
-    source = context.get_parameter_source(parameter.name or "")
-    if not value and source is click.ParameterSource.COMMANDLINE:
-        raise click.BadParameter("the value is empty: check the variables in the command")
-    return value
-
-
 def for_each(names: Collection[str], action: Callable[[str], object]) -> None:
     """Call `action` with each name, continuing after API errors.
 
     Raises:
-        CliError: Before any call, if a name is empty. Otherwise after the last name, if any
-            request was rejected, with every error.
+        CliError: After the last name, if any request was rejected, with every error.
     """
-    if "" in names:
-        raise CliError("a name is empty: check the variables in the command")
     failures: list[str] = []
     for name in names:
         try:

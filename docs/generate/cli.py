@@ -24,6 +24,10 @@ As in Docker, a boolean option also takes a value, such as `--detach=false` or `
 mention counts. Of a pair such as `--build` and `--no-build`, `=false` turns the first into the
 second, and the second into the default.
 
+An empty value is an error, because an unset shell variable must not select a default. It is allowed
+where it clears a setting, as in `--entrypoint ""`, in a task's own arguments, and for
+`--advertise-addr`, `--data-path-addr`, `--format`, `--since` and `--until`.
+
 Piped tables are complete. On a terminal that is too narrow, a table omits digests, IDs and other
 secondary columns, unless you pass `--no-trunc`, and continues a row on indented lines.
 """

@@ -20,7 +20,7 @@ from cluster.cli.commands.tasks.task import show_tasks
 from cluster.cli.completion import names_of
 from cluster.cli.names import Kind, name_argument, stack_argument
 from cluster.client.api import Client
-from cluster.client.errors import CliError, reject_empty
+from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
 from cluster.stack.lock import locked, read_start
@@ -115,7 +115,6 @@ def _file_options(function: _Function) -> _Function:
     "name",
     required=False,
     default="",
-    callback=reject_empty,
     shell_complete=names_of("stack"),
     help="Stack name. Defaults to COMPOSE_PROJECT_NAME, then to `name:` in the Compose file, then "
     "to the name of the working directory.",

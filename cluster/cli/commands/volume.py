@@ -18,7 +18,7 @@ import click
 
 from cluster.cli.completion import names_of
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each, reject_empty
+from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_size
@@ -52,7 +52,6 @@ _source_option = click.option(
     "--from",
     "source",
     default="",
-    callback=reject_empty,
     metavar="NODE",
     help="Node that has the volume now. Required if several nodes have one with this name.",
 )
@@ -342,7 +341,6 @@ def _with_progress(
 @click.option(
     "--node",
     default="",
-    callback=reject_empty,
     help="Name or ID of the node. Required if the volume is bound to several nodes.",
 )
 @click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
@@ -422,7 +420,6 @@ def _row(item: JsonObject) -> dict[str, str]:
 @click.option(
     "--node",
     default="",
-    callback=reject_empty,
     help="Create the volume on this node instead of the current one. Requires a manager.",
 )
 def create(
@@ -474,7 +471,6 @@ def inspect(*, names: tuple[str, ...], style: str) -> None:
 @click.option(
     "--node",
     default="",
-    callback=reject_empty,
     help="Remove the volumes from this node instead of the current one. Requires a manager.",
 )
 @click.option(

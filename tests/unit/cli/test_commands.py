@@ -243,7 +243,7 @@ async def test_node_commands_list_update_and_protect_managers(shell: Shell) -> N
     await shell.run("node", "update", "--label-rm", "a", "n1")
     assert "must be demoted" in await shell.run("node", "rm", "n1", code=1)
     assert "shows it as Down" in await shell.run("node", "rm", "--force", "n1", code=1)
-    assert "a name is empty" in await shell.run("node", "rm", "--force", "", code=1)
+    assert "the value is empty" in await shell.run("node", "rm", "--force", "", code=2)
 
 
 async def test_network_commands_create_list_remove_and_prune(shell: Shell) -> None:
