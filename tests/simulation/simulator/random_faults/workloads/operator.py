@@ -149,9 +149,7 @@ class Operator:
         """
         is_for_any_manager = machine is None
         machine = machine or self.choose_manager()
-        # As in Docker, a worker or a locked manager responds to these with its local networks.
-        reads_networks = method == "GET" and path.startswith("/networks")
-        is_partial_view = is_for_any_manager and reads_networks and not machine.is_manager
+        was_manager = machine.is_manager
         sent_at = self.now
         try:
             status, content = await _send(machine, method, path, body, headers)
@@ -162,7 +160,9 @@ class Operator:
             message = f"no response ({type(error).__name__})"
         outcome = f"{method} {path} on {machine}: {status:d} {message}"
         self.note(outcome, level=logging.INFO)
-        if is_partial_view:
+        # As in Docker, a worker or a locked manager responds to these with its local networks.
+        reads_networks = method == "GET" and path.startswith("/networks")
+        if is_for_any_manager and reads_networks and not (was_manager and machine.is_manager):
             raise FaultError(f"{outcome}, from a node that knows only its own networks")
         if status < HTTPStatus.BAD_REQUEST:
             return content
