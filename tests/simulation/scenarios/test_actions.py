@@ -6,6 +6,7 @@ A random run draws only some, and its faults excuse many failures.
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from functools import partial
 
@@ -17,6 +18,7 @@ from tests.simulation.simulator.random_faults.delays import holding_next_proposa
 from tests.simulation.simulator.random_faults.run import Run
 from tests.simulation.simulator.random_faults.workloads import (
     containers,
+    intruders,
     invalid_requests,
     keys,
     nodes,
@@ -87,6 +89,35 @@ def test_rows_survive_the_removal_of_their_node_and_a_restore_of_the_cluster(wor
         world.run(move(operator, VOLUME, m1, w1))
     world.run(nodes.check_replacement(operator, w1, has_left=False))
     run.expect_recovery(restores_backup=True)
+
+
+@simulated
+def test_intruders_are_refused_by_the_checks_that_they_attack(world: World) -> None:
+    _, m2, _ = machines = world.form_cluster(2, 1)
+    workloads = Run(world, machines).workloads
+    operator = workloads.operator
+    world.run(intruders.guess_token(operator), workloads.thieves.exceed_worker_role(operator))
+    world.run(operator.update("/nodes/m2", {"Role": "worker"}))
+    world.run(operator.remove("/nodes/w1?force=true"))
+    world.wait_until("m2 is a worker", lambda: not m2.is_manager)
+    world.run(workloads.thieves.use_outdated_certificates(operator))
+
+    timeline = "\n".join(it.text for it in world.timeline.lines)
+    assert "no decision" not in timeline
+    for attack, reason in {
+        "join with an invalid token": "A valid join token is necessary",
+        "join Raft": "is not a manager",
+        "read the services": "Engine API access denied",
+        "locate an image": "is not assigned",
+        "attach to a network of services": "not manually attachable",
+        "forge a container's name": "invalid --name",
+        "mount a secret": "invalid secrets",
+        "remove a task of a service": "No such container",
+        "renew": "was removed",
+        "create a container": "was removed",
+        "remove a volume": "was removed",
+    }.items():
+        assert re.search(f"{attack} on m1: refused: .*{reason}", timeline), attack
 
 
 @simulated

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
+from tests.simulation.simulator.random_faults.workloads.intruders import expect_rejected_token
 from tests.simulation.simulator.random_faults.workloads.operator import Operator, allowing
 from tests.simulation.simulator.random_faults.workloads.specs import Spec
 
@@ -37,6 +38,8 @@ class Keys:
         else:
             await operator.call("POST", f"{_KEYS[name].path}/rotate")
         self._replaced.add(previous)
+        if name.endswith("token"):
+            await expect_rejected_token(operator, previous)
         await self._read(operator, name)
 
     async def check(self, operator: Operator) -> None:

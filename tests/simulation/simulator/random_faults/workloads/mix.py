@@ -10,6 +10,7 @@ from functools import partial
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.workloads import (
     containers,
+    intruders,
     invalid_requests,
     jobs,
     keys,
@@ -69,6 +70,7 @@ ACTIONS: tuple[Action, ...] = (
     races.lose_stack_lock,
     invalid_requests.send_invalid_requests,
     invalid_requests.endanger_bound_data,
+    intruders.guess_token,
 )
 ACTIONS_MIN = 6
 ATTENTION_S = 5.0
@@ -84,7 +86,9 @@ class Workloads:
         self.operator = Operator(world, machines)
         self.ledger = Ledger(self.operator)
         self.keys = keys.Keys()
+        self.thieves = intruders.Thieves()
         actions = [*ACTIONS, self.keys.rotate_key]
+        actions += [self.thieves.exceed_worker_role, self.thieves.use_outdated_certificates]
         rng = self.operator.rng
         self.actions = rng.sample(actions, rng.randint(ACTIONS_MIN, len(actions)))
 
@@ -94,6 +98,7 @@ class Workloads:
         seed = seed_spec((await post("/secrets/create", secret_spec("password"))).text("ID"))
         for spec in (web_spec(), db_spec(), seed, job_spec(), job_spec(5, "extra-job", "manual")):
             await post("/services/create", spec)
+        self.thieves.steal(self.operator)
 
     async def operate(self, until: float) -> None:
         """Begin actions until the given time, and wait for all of them to end."""
