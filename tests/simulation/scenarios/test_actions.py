@@ -27,6 +27,7 @@ from tests.simulation.simulator.random_faults.workloads import (
     services,
     stateful,
     updates,
+    uploads,
 )
 from tests.simulation.simulator.random_faults.workloads.disturbances import AFTERMATH_S
 from tests.simulation.simulator.random_faults.workloads.operator import (
@@ -75,6 +76,7 @@ def test_short_lived_services_and_containers_have_their_outcomes(world: World) -
         containers.run_container,
         stateful.move_shard,
         stateful.rename_stateful_service,
+        uploads.share_and_restore,
         keys.change_autolock,
     )
     world.run(*(action(operator) for action in actions))

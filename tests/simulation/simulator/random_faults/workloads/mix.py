@@ -20,6 +20,7 @@ from tests.simulation.simulator.random_faults.workloads import (
     services,
     stateful,
     updates,
+    uploads,
     volumes,
 )
 from tests.simulation.simulator.random_faults.workloads.ledger import Ledger
@@ -62,6 +63,7 @@ ACTIONS: tuple[Action, ...] = (
     stateful.move_shard,
     stateful.rename_stateful_service,
     stateful.fail_update_that_adds_a_volume,
+    uploads.share_and_restore,
     keys.rotate_ca,
     keys.change_autolock,
     races.update_twice,
