@@ -165,11 +165,14 @@ class Transport:
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                group.create_task(self._accept(group))
-                self.flush()
-                await self._failure
+                try:
+                    group.create_task(self._accept(group))
+                    self.flush()
+                    await self._failure
+                finally:
+                    self._group = None  # it refuses new tasks while it waits for the old ones
         finally:
-            self._group = self._loop = None
+            self._loop = None
             loop.remove_reader(self._sockets.udp)
             self._end_host_checks(float("inf"))
             if self._timer is not None:

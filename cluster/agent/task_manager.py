@@ -54,6 +54,7 @@ from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
 from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
+from cluster.model.errors import AgentStoppedError
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.labels import ServiceSettings
 from cluster.model.standalone import ProcessHistory
@@ -184,7 +185,7 @@ class TaskManager:
         self._inherited = InheritedTasks()
         self.pacing = Pacing(now)
         self._listeners = ListenerWatch(self._tasks, driver, self.changed)
-        self._group: TaskGroup | None = None
+        self._group = TaskGroup()
         self.is_shutting_down = False
         self._is_leaving = False
         self._has_left = asyncio.Event()
@@ -227,7 +228,6 @@ class TaskManager:
                 group.create_task(self._save_changes())
                 group.create_task(self.saver.record_uptime(self.now))
         finally:
-            self._group = None
             if self._inherited.is_listed:
                 self.saver.save_at_exit(self._state_to_save())
 
@@ -246,7 +246,7 @@ class TaskManager:
         self.contents = assignment.files
         previous = self._received or self.saver.saved.assignment
         self._received = replace(with_retained_policies(assignment, previous), files={})
-        if self._group is not None and self._inherited.is_listed:
+        if self._group.is_open and self._inherited.is_listed:
             self._reconcile(self._received)
 
     def set_cluster_info(self, info: ClusterInfo) -> None:
@@ -483,8 +483,9 @@ class TaskManager:
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """See `TaskContext`."""
-        if self._group is None:
-            raise RuntimeError("the task manager is not running")
+        if not self._group.is_open:
+            coroutine.close()
+            raise AgentStoppedError("the node's agent is stopping: try again")
         return self._group.create_task(coroutine)
 
     # Requests from the rest of the daemon.

@@ -24,6 +24,16 @@ _IS_NEEDED = sys.version_info < (3, 13)
 class TaskGroup(asyncio.TaskGroup):
     """An `asyncio.TaskGroup` whose parent task can safely continue after a child has failed."""
 
+    @property
+    def is_open(self) -> bool:
+        """Whether `create_task` would succeed. Callers outside the group's tasks must check it.
+
+        A group refuses new tasks from its cancellation on, while the old ones are still ending.
+        """
+        state = vars(self)  # asyncio has no public API for it
+        has_ended = state["_exiting"] and not state["_tasks"]
+        return bool(state["_entered"] and not state["_aborting"] and not has_ended)
+
     async def __aenter__(self) -> Self:
         """Enter the group, recording the parent task's number of pending cancellations."""
         self._task = _current_task()

@@ -53,7 +53,7 @@ class Membership:
         self._core = core
         self._mesh = mesh
         self._driver = driver
-        self._group: TaskGroup | None = None
+        self._group = TaskGroup()
         self._session_waiters: set[asyncio.Event] = set()
         self._in_progress: dict[_Request, list[Reply]] = {}
 
@@ -77,7 +77,7 @@ class Membership:
         request = _Request(self._core.term, kind, payload)
         if request in self._in_progress:
             self._in_progress[request].append(reply)
-        elif self._group is not None:
+        elif self._group.is_open:
             self._in_progress[request] = [reply]
             self._group.create_task(self._serve(request))
 

@@ -175,7 +175,7 @@ class RaftNode:
         )
         self._proposer = Proposer(self._forwarder)
         self._deadlines = Deadlines(self._is_merely_slow)
-        self._group: TaskGroup | None = None
+        self._group = TaskGroup()
         self._has_ended = False
         self._was_removed = False
         self._seen: tuple[tuple[str | None, int, bool], int] = ((None, -1, False), -1)
@@ -533,7 +533,7 @@ class RaftNode:
             else:
                 self._driver.guard(lambda: done(result))
 
-        if self._group is not None:
+        if self._group.is_open:
             self._group.create_task(run())
 
     def _end(self) -> None:

@@ -110,17 +110,14 @@ class NodeConnector:
         self._own = own
         self._others = others
         self._connect_through = connect_through
-        self._group: TaskGroup | None = None
+        self._group = TaskGroup()
         self._splices: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         """Forward the data of tunnels that go through other managers, until canceled."""
         async with TaskGroup() as group:
             self._group = group
-            try:
-                await asyncio.get_running_loop().create_future()
-            finally:
-                self._group = None
+            await asyncio.get_running_loop().create_future()
 
     async def connect(self, node: NodeId) -> socket.socket:
         """Return a socket connected to the node's API. The caller must close it.
@@ -147,7 +144,7 @@ class NodeConnector:
         if len(self._splices) >= DIAL_BACKS_MAX:
             raise _too_many()
         channel = await self._connect_through(manager, node)
-        if self._group is None:
+        if not self._group.is_open:
             await channel.close(CloseCode.GOING_AWAY, "")
             raise UnavailableError("this manager is stopping")
         ours, theirs = socket.socketpair()

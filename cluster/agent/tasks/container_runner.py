@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
+from functools import partial
 
 from msgspec import structs
 
@@ -246,14 +247,14 @@ class LocalContainers:
         """Stop a task, even if the caller is canceled."""
         runner = self._tasks.runners.get(task)
         if isinstance(runner, ContainerRunner):
-            await self._complete(task, runner.stop(signal, grace_s))
+            await self._complete(task, partial(runner.stop, signal, grace_s))
         else:
             await self._context.runtime.stop(task, signal=signal, grace_s=grace_s)
 
     async def restart(self, task: TaskId, signal: str, grace_s: float) -> None:
         """Restart a running standalone container, even if the caller is canceled."""
         if isinstance(runner := self._tasks.runners.get(task), ContainerRunner):
-            await self._complete(task, runner.restart(signal, grace_s))
+            await self._complete(task, partial(runner.restart, signal, grace_s))
 
     async def cancel_restarts(self, task: TaskId) -> None:
         """Keep a standalone container stopped after its next exit."""
@@ -270,12 +271,12 @@ class LocalContainers:
                     if is_ended(local.status.state):
                         await self._context.wait_until_committed(local.task.id)
 
-    async def _complete(self, task: TaskId, operation: Coroutine[None, None, None]) -> None:
+    async def _complete(self, task: TaskId, operation: Callable[[], Awaitable[None]]) -> None:
         errors: list[Exception] = []
 
         async def run() -> None:
             try:
-                await operation
+                await operation()
             except (TaskRuntimeError, OSError) as error:  # includes TimeoutError
                 logger.warning("failed to stop or restart container: task=%s error=%r", task, error)
                 errors.append(error)

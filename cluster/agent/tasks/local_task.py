@@ -324,5 +324,9 @@ class TaskContext(Protocol):
         ...
 
     def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Run a coroutine in the task manager's task group."""
+        """Run a coroutine in the task manager's task group.
+
+        Raises:
+            AgentStoppedError: If the task manager is stopping, or is not running.
+        """
         ...

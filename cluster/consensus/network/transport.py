@@ -141,7 +141,7 @@ class Mesh:
         self._unflushed: set[OutgoingConnection] = set()
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._wakes: dict[str, asyncio.Event] = {}
-        self._group: TaskGroup | None = None
+        self._group = TaskGroup()
         self._dials = 0
         self._dials_failed = 0
         self._malformed = 0
@@ -155,7 +155,6 @@ class Mesh:
                 self._reconcile()
                 await asyncio.get_running_loop().create_future()
         finally:
-            self._group = None
             for outgoing in self._out.values():
                 outgoing.abort()
             for incoming in [*self._in.values(), *self._handshaking]:
@@ -334,7 +333,7 @@ class Mesh:
         for by_peer in (self._seen_at, self._disks, self._wakes):
             for node_id in by_peer.keys() - desired:
                 del by_peer[node_id]
-        if self._group is None:
+        if not self._group.is_open:
             return
         for node_id in desired - self._dialers.keys():
             self._wakes[node_id] = asyncio.Event()

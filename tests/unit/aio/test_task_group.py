@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 
 import pytest
 
@@ -97,3 +98,45 @@ def test_causes_flattens_nested_groups() -> None:
         disk,
         port,
     ]
+
+
+def accepts_task(group: TaskGroup) -> bool:
+    probe = asyncio.sleep(0)
+    try:
+        group.create_task(probe)
+    except RuntimeError:
+        probe.close()
+        return False
+    return True
+
+
+@pytest.mark.parametrize("end", ["return", "failure", "cancellation"])
+@virtual
+async def test_group_is_open_exactly_while_it_accepts_tasks(end: str) -> None:
+    group = TaskGroup()
+    observed: list[bool] = []
+
+    async def end_slowly() -> None:
+        try:
+            await asyncio.sleep(3.5)
+        finally:
+            await asyncio.sleep(2)
+
+    async def run() -> None:
+        await asyncio.sleep(0.5)
+        with suppress(ExceptionGroup):
+            async with group:
+                group.create_task(end_slowly())
+                if end == "failure":
+                    group.create_task(fail_after(2))
+
+    async with TaskGroup() as outer:
+        running = outer.create_task(run())
+        if end == "cancellation":
+            asyncio.get_running_loop().call_later(2.5, running.cancel)
+        for _ in range(8):
+            observed.append(group.is_open)
+            assert observed[-1] is accepts_task(group)
+            await asyncio.sleep(1)
+    assert observed[:4] == [False, True, True, end == "return"]
+    assert not observed[-1]

@@ -12,7 +12,7 @@ from cluster.agent.task_manager import TaskManager
 from cluster.agent.tasks.local_restart import backoff_s
 from cluster.aio.task_group import TaskGroup
 from cluster.model.container import HealthCheck
-from cluster.model.errors import UnavailableError
+from cluster.model.errors import AgentStoppedError, UnavailableError
 from cluster.model.ids import ServiceId
 from cluster.model.standalone import (
     ContainerRestart,
@@ -97,6 +97,24 @@ async def test_stop_ends_a_crash_loop(tmp_path: Path) -> None:
         assert (bench.status(BOX.id).state, bench.status(BOX.id).exit_code) == (TaskState.FAILED, 3)
         await asyncio.sleep(20)
         assert task_manager.containers.history(BOX.id).retries == 5
+
+
+@virtual
+async def test_requests_are_refused_at_each_step_of_the_agents_shutdown(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    services = (service(), replace(service(), id=BOX.service))
+
+    async def use_while_it_stops() -> None:
+        for _ in range(20):
+            await asyncio.sleep(0)
+            task_manager.set_assignment(assignment(BOX, task(2), services=services))
+            with pytest.raises(AgentStoppedError):
+                await task_manager.containers.stop(BOX.id, "", 1)
+
+    async with TaskGroup() as group, bench.task_manager() as task_manager:
+        await start(bench, task_manager)
+        group.create_task(use_while_it_stops())
+    assert bench.runtime.pid(BOX.id)
 
 
 @virtual
