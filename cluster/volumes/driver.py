@@ -25,6 +25,8 @@ To use a local disk, mount it on the host through /etc/fstab, and create a volum
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _OPTIONS = ("type", "device", "o")
 _BIND_FLAGS = {"bind", "rbind", "rw", "ro", "defaults"}
+_HIDDEN_BINDS = ("bind=", "rbind=", "X-mount.subdir")
+"""Prefixes of the options with which mount(8) binds any host path, unchecked and unmasked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +108,12 @@ def backing(options: Mapping[str, str]) -> BoundDirectory | FileSystem | None:
             f'volume type "{options["type"]}" is not supported: use {", ".join(FILE_SYSTEMS)}, '
             "or a host directory (type: none, o: bind, device: /path)"
         )
+    return _file_system(kind, device, words)
+
+
+def _file_system(kind: str, device: str, words: list[str]) -> FileSystem:
+    if binds := [word for word in words if word.startswith(_HIDDEN_BINDS)]:
+        raise UnimplementedError(f'mount option "{binds[0]}" is not supported for {kind} volumes')
     if kind.startswith("nfs") and not any(word.startswith("addr=") for word in words):
         raise InvalidArgumentError(
             'missing server address for NFS volume: add "addr=HOST" to option "o"'

@@ -14,7 +14,7 @@ import pytest
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, MountKind
-from cluster.model.errors import FailedPreconditionError, ForbiddenError
+from cluster.model.errors import FailedPreconditionError, ForbiddenError, UnimplementedError
 from cluster.volumes.catalog import Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.plan import MountPoint
@@ -225,6 +225,18 @@ async def test_volume_cannot_be_bound_to_the_private_files_of_the_node(
     options = (("type", "none"), ("o", "bind"), ("device", str(tmp_path)))
     mount = Mount(MountKind.VOLUME, "/v", "db", driver_options=options)
     with pytest.raises(ForbiddenError, match="private to the hivewire daemon"):
+        await mounts.prepare("task", [mount], ImageFiles())
+
+
+@pytest.mark.usefixtures("canary")
+@pytest.mark.parametrize("flag", ["bind=", "rbind=", "X-mount.subdir=../../.."])
+async def test_file_system_option_cannot_bind_the_private_files_of_the_node(
+    tmp_path: Path, store: VolumeStore, flag: str
+) -> None:
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[tmp_path])
+    options = (("type", "tmpfs"), ("o", f"rw,{flag}"), ("device", str(tmp_path)))
+    mount = Mount(MountKind.VOLUME, "/v", "db", driver_options=options)
+    with pytest.raises(UnimplementedError, match=f'mount option "{flag}" is not supported'):
         await mounts.prepare("task", [mount], ImageFiles())
 
 
