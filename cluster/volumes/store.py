@@ -467,6 +467,8 @@ async def _mount(system: FileSystem, where: Path) -> str:
     options: list[str] = []
     for word in system.options.split(","):
         name, _, host = word.partition("=")
+        if name == "nofail":  # mount(8) would report success for a missing export
+            continue
         # The kernel needs an IP address. Resolving it here avoids the need for a mount helper, as
         # in Docker.
         try:
@@ -475,7 +477,7 @@ async def _mount(system: FileSystem, where: Path) -> str:
             return f"failed to resolve volume server {host!r}: {error}"
     return await run(
         "mount", "--internal-only", "--types", system.kind, "--options", ",".join(options),
-        system.device, str(where), timeout_s=MOUNT_TIMEOUT_S,
+        "--", system.device, str(where), timeout_s=MOUNT_TIMEOUT_S,
     )  # fmt: skip
 
 

@@ -124,6 +124,23 @@ async def test_mount_failure_is_reported(store: VolumeStore) -> None:
         await attach(store, "task", "remote", **options)
 
 
+@pytest.mark.usefixtures("canary")
+async def test_missing_export_fails_the_mount_despite_nofail(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The overlay stands for an NFS server that lacks the export: both fail with ENOENT."""
+    monkeypatch.setattr("cluster.volumes.driver.FILE_SYSTEMS", ("overlay",))
+    options = {"type": "overlay", "device": ":/srv", "o": "nofail,lowerdir=/absent:/missing"}
+    with pytest.raises(FailedPreconditionError, match="failed to mount local volume remote"):
+        await attach(store, "task", "remote", **options)
+
+
+@pytest.mark.usefixtures("canary")
+async def test_device_is_not_taken_for_an_option_of_mount(store: VolumeStore) -> None:
+    volume = await attach(store, "task", "cache", type="tmpfs", device="--version")
+    assert volume.path.is_mount()
+
+
 async def test_anonymous_volume_is_deleted_with_its_task(store: VolumeStore) -> None:
     volume = await attach(store, "task", "")
     (volume.path / "file").write_text("x" * 1000)
