@@ -108,6 +108,10 @@ class MountPoints:
             create_file(found)
         return found
 
+    def is_in_mount(self, directory: str) -> bool:
+        """Return whether the host path of a task's directory is in one of the mounts of `bind`."""
+        return any(f"{directory}/".startswith(f"{path}/") for path in self._bound)
+
     def add_own(self, directory: str) -> None:
         """Record that mount points can be created directly in `directory`, without an overlay.
 

@@ -142,18 +142,19 @@ def _bind_etc(config: ShimConfig, root: str, mount_points: MountPoints) -> None:
         source, path = f"{config.directory}/{name}", f"/etc/{name}"
         if os.path.exists(source):
             if not os.path.exists(resolve(root, path)):
-                _make_etc_file(mount_points, name)
+                _remove_dangling_link(mount_points, name)
             mount_points.bind(source, path)
 
 
-def _make_etc_file(mount_points: MountPoints, name: str) -> None:
-    """Create /etc/`name` if it is missing or a dangling symlink, leaving the host's as is."""
+def _remove_dangling_link(mount_points: MountPoints, name: str) -> None:
+    """Remove /etc/`name` from the task's view if it is a symlink, leaving the host's as is."""
     etc = mount_points.directory("/etc")
+    if mount_points.is_in_mount(etc):  # the link is the user's, so `bind` creates its target
+        return
     mount_points.make_writable(etc)
     with pinned(etc) as directory:
         if os.path.islink(f"{directory}/{name}"):
             os.unlink(f"{directory}/{name}")
-    create_file(f"{etc}/{name}")
 
 
 def _bind_files(config: ShimConfig, root: str, mount_points: MountPoints) -> None:

@@ -108,6 +108,19 @@ def test_missing_etc_files_are_not_created_on_a_writable_host() -> None:
     assert [(it.name, it.is_symlink()) for it in Path("/etc").iterdir()] == [("resolv.conf", True)]
 
 
+@pytest.mark.parametrize("options", ["rbind", "rbind,ro"])
+@pytest.mark.parametrize("root", ["/", "/image"], ids=["host", "directory"])
+def test_dangling_link_stays_in_a_directory_that_is_mounted_at_etc(root: str, options: str) -> None:
+    """The link of systemd-resolved leads to a file in /run, which the task does not see."""
+    mount_disks("/etc")
+    Path("/etc/resolv.conf").symlink_to("../run/resolver/resolv.conf")
+    create_files("/image/program", f"{TASK_DIRECTORY}/resolv.conf")
+    with task_root(root=root, mounts=(("/etc", "/etc", options),)) as task:
+        assert Path("/etc/resolv.conf").is_symlink()
+        assert task.path("/etc/resolv.conf").read_text() == f"{TASK_DIRECTORY}/resolv.conf"
+    assert not Path("/run/resolver").exists()
+
+
 def test_etc_of_a_writable_host_stays_writable_if_it_has_the_generated_files() -> None:
     mount_disks("/etc")
     create_files("/etc/hosts", f"{TASK_DIRECTORY}/hosts")
