@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import stat
+import subprocess
 import tarfile
 from dataclasses import replace
 from pathlib import Path
@@ -59,6 +60,34 @@ def test_leftovers_prevent_neither_adding_nor_removing_a_layer(store: Path) -> N
     (store / "top.new/diff").mkdir(parents=True)
     assert Layers(store).remove("top") == len("honest")
     assert not list(store.iterdir())
+
+
+def test_layer_leaves_no_files_unless_it_reaches_the_disk(
+    store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_directory: str) -> None:
+        raise OSError(errno.EIO, "failed to sync")
+
+    monkeypatch.setattr(syscalls, "sync_file_system", fail)
+    with pytest.raises(OSError, match="failed to sync"):
+        unpack(store, "top", [], HONEST, is_drafted=False)
+    assert not list(store.rglob("file"))
+
+
+def test_directory_entry_sets_the_mode_and_keeps_the_files(store: Path) -> None:
+    unpack(store, "top", [], archive([Entry("a/file"), directory("a", 0o750)]), is_drafted=False)
+    assert (store / "top/a").stat().st_mode == stat.S_IFDIR | 0o750
+    assert (store / "top/a/file").exists()
+
+
+def test_lower_files_stay_deleted_when_their_directory_is_created_again(store: Path) -> None:
+    """The unpacker marks it opaque, with an attribute that a later overlay must also read."""
+    unpack(store, "base", [], archive([Entry("a/old")]), is_drafted=False)
+    unpack(store, "top", ["base"], archive([Entry(".wh.a"), Entry("a/new")]), is_drafted=False)
+    (volume := store.with_name("volume")).mkdir()
+    paths = map(str, (volume, store / "top", store / "base"))
+    subprocess.run(helper_command("cluster.volumes.copier", "files", "/a", *paths), check=True)
+    assert [it.name for it in volume.iterdir()] == ["new"]
 
 
 def test_later_entry_replaces_an_earlier_one_of_another_type(store: Path) -> None:
@@ -120,7 +149,8 @@ def test_layer_that_depends_on_lower_ones_has_no_draft(store: Path, entries: lis
 
 
 def test_layer_with_a_root_entry_and_symlinks_has_a_finished_draft(store: Path) -> None:
-    (blob := store.with_name("blob")).write_bytes(archive([directory("."), symlink("a", "lower")]))
+    entries = [directory("."), symlink("a", "lower"), directory("b"), Entry("b/file")]
+    (blob := store.with_name("blob")).write_bytes(archive(entries))
     assert asyncio.run(unpack_draft(blob, store / "draft"))
     assert not (store / "draft/whiteouts").read_bytes()
 
