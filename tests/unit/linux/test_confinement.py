@@ -7,6 +7,7 @@ import bz2
 import errno
 import gzip
 import lzma
+import resource
 import subprocess
 import sys
 import tarfile
@@ -17,7 +18,7 @@ from subprocess import PIPE
 import pytest
 
 from cluster.linux import syscalls
-from cluster.linux.confinement import helper_command
+from cluster.linux.confinement import MEMORY_BYTES_MAX, helper_command
 from cluster.runtime import archiver
 from cluster.runtime.remount import remount
 from deploy.demo.registry.packing import Blob, Entry, archive
@@ -66,6 +67,7 @@ def test_confined_process_has_only_file_access_to_its_root(task: int, root: str)
         process = Path(f"/proc/{pid}")
         status = (process / "status").read_text().splitlines()
         assert {"NoNewPrivs:\t1", "CapPrm:\t000000000000001b"} <= {*status}
+        assert resource.prlimit(pid, resource.RLIMIT_AS) == (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX)
         assert {it.name for it in (process / "fd").iterdir()} == {"0", "1", "2"}
         assert {it.name for it in (process / "cwd").iterdir()} == {"planted.py", "protected"}
         assert mounts(pid)["/"] >= {"nodev", "noexec"}

@@ -6,6 +6,7 @@ import errno
 import os
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,14 @@ def test_walk_uses_bounded_descriptors(tmp_path: Path) -> None:
     before = count_descriptors()
     (deepest,) = (count_descriptors() for it in walk(tmp_path, print) if it.name == "f")
     assert deepest <= before + OPEN_LEVELS_MAX + 1
+    assert count_descriptors() <= before
+
+
+def test_walk_releases_its_descriptors_when_it_is_abandoned(tmp_path: Path) -> None:
+    nest(tmp_path, OPEN_LEVELS_MAX + 5)
+    before = count_descriptors()
+    with closing(walk(tmp_path, print)) as entries:
+        assert any(it.name == "f" for it in entries)
     assert count_descriptors() <= before
 
 
@@ -76,6 +85,7 @@ def test_bind_mount_is_neither_measured_nor_removed(tmp_path: Path, canary: Path
     mounted = tmp_path / "tree/mounted"
     mounted.mkdir(parents=True)
     (tmp_path / "tree/other").touch()
+    mounted.parent.chmod(0o755)
     syscalls.mount(str(canary.parent), str(mounted), "", syscalls.MS_BIND)
     assert measure_tree(mounted.parent).size_bytes == 0
     for top in (mounted, mounted.parent):
@@ -83,6 +93,7 @@ def test_bind_mount_is_neither_measured_nor_removed(tmp_path: Path, canary: Path
             remove_tree(top)
         remove_tree(top, ignore_errors=True)
     assert list(mounted.parent.iterdir()) == [mounted]
+    assert mounted.parent.stat().st_mode & 0o777 == 0o755
 
 
 def test_relative_path_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,12 +112,13 @@ def test_deep_tree_is_removed(tmp_path: Path) -> None:
 def test_directory_is_opened_up_for_an_unprivileged_owner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "tree/work").mkdir(parents=True)
-    (tmp_path / "tree/work/file").touch()
-    (tmp_path / "tree/work").chmod(0)
+    for number in range(30):  # more than the process has descriptors
+        (work := tmp_path / f"tree/{number}").mkdir(parents=True)
+        (work / "file").touch()
+        work.chmod(0)
     script = "import sys; from cluster.linux.file_tree import remove_tree; remove_tree(sys.argv[1])"
     without_privileges = ("setpriv", "--bounding-set=-all") if os.geteuid() == 0 else ()
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]))
     command = [*without_privileges, sys.executable, "-S", "-c", script, str(tmp_path / "tree")]
-    subprocess.run(command, check=True)
+    subprocess.run(["prlimit", "--nofile=20", *command], check=True)
     assert not list(tmp_path.iterdir())
