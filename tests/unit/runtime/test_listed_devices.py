@@ -315,3 +315,7 @@ def test_group_of_a_device_is_added_unless_all_users_have_access(
     os.chown(dev / "a", 0, GROUP)
     (dev / "a").chmod(mode)
     assert granted(dev / "a")[0].device == DeviceGrant(MAJOR, 0, "rw", group)
+
+
+def test_target_is_accepted_beside_a_read_only_mount(dev: Path) -> None:
+    assert granted(dev / "a", MountPoint("/mnt", str(dev / "empty"), ("ro",)))[-1].device

@@ -37,6 +37,12 @@ def test_image_is_the_whole_root_without_devices_or_setuid(image: str, has_overl
     assert Path(image, "new").exists() != has_overlay
 
 
+def test_task_keeps_no_descriptor_that_leads_out_of_its_root() -> None:
+    """As in CVE-2024-21626, /proc/self/fd/N could otherwise be its working directory."""
+    with task_root(files=(SECRET,)) as task:
+        assert not any(it.is_dir() for it in Path(f"/proc/{task.pid}/fd").iterdir())
+
+
 def test_task_has_the_devices_of_a_container() -> None:
     create_files("/dev/disk")
     with task_root() as task:
@@ -150,4 +156,9 @@ def test_secrets_are_mounted_if_run_is_read_only() -> None:
     mount_disks("/run")
     syscalls.make_read_only("/run")
     with task_root(layer="", files=(SECRET,)) as task:
+        assert task.path("/run/secrets/key").read_text() == "hush"
+
+
+def test_secrets_are_mounted_on_a_writable_host_if_an_overlay_is_impossible() -> None:
+    with task_root(directory="/no,overlay", layer="", files=(SECRET,)) as task:
         assert task.path("/run/secrets/key").read_text() == "hush"
