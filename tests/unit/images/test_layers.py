@@ -9,6 +9,7 @@ import stat
 import subprocess
 import tarfile
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from cluster.linux.mount_table import MountEntry
 from deploy.demo.registry.packing import Blob, Entry, archive, directory, symlink
 from tests.support.prerequisites import IMAGES, OTHER_USERS, requires
 from tests.unit.images.layers import HONEST, hard_link, leave_space, unpack
+from tests.unit.prepared_helpers import prepared
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 
@@ -34,11 +36,7 @@ def store(tmp_path: Path) -> Path:
 
 def prepare_helpers(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
     """Make each helper process run `code` between its imports and its `main`."""
-
-    def command(*arguments: str) -> list[str]:
-        return [it.replace("\nmain(", f"\n{code}\nmain(") for it in helper_command(*arguments)]
-
-    monkeypatch.setattr("cluster.images.layers.helper_command", command)
+    monkeypatch.setattr("cluster.images.layers.helper_command", partial(prepared, code))
 
 
 def test_stored_layer_is_only_for_an_archive_that_has_its_files(store: Path) -> None:

@@ -158,8 +158,9 @@ def test_layers_are_unpacked_and_copied_in_a_user_namespace(tmp_path: Path) -> N
     def run(*arguments: str, content: bytes = b"") -> None:
         subprocess.run(["unshare", "-Ur", *helper_command(*arguments)], input=content, check=True)
 
-    lower = archive([Entry("data/gone/file"), Entry("data/kept", uid=1000, mode=0o755)])
-    upper = archive([Entry("data/.wh.gone"), Entry("data/device", kind=tarfile.CHRTYPE)])
+    kept, device = Entry("data/kept", uid=1000, mode=0o755), Entry("data/dev", kind=tarfile.CHRTYPE)
+    lower = archive([Entry("data/gone/file"), kept, Entry("replaced/old")])
+    upper = archive([Entry("data/.wh.gone"), device, Entry(".wh.replaced"), Entry("replaced/new")])
     for name, below, content in (("lower", "", lower), ("upper", "lower/diff", upper)):
         (tmp_path / name).mkdir()
         arguments = ("unpack", name, below, Blob(content).digest, "0")
@@ -169,6 +170,8 @@ def test_layers_are_unpacked_and_copied_in_a_user_namespace(tmp_path: Path) -> N
     layers = (f"{tmp_path}/upper/diff", f"{tmp_path}/lower/diff")
     run("cluster.volumes.copier", "files", "/data", str(volume), *layers)
     assert [(it.name, it.stat().st_mode & 0o777) for it in volume.iterdir()] == [("kept", 0o755)]
+    run("cluster.volumes.copier", "files", "/replaced", str(volume), *layers)
+    assert {it.name for it in volume.iterdir()} == {"kept", "new"}
 
 
 FILTERED = """

@@ -6,7 +6,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster.linux.confinement import helper_command
+from tests.unit.prepared_helpers import prepared
 
 ROOTLESS = ("unshare", "--user", "--map-root-user")
 
@@ -17,10 +17,9 @@ def helper(
     stdin: bytes = b"",
     prefix: tuple[str, ...] = (),
     usage: Sequence[int] = (2**30, 2**20, 100),
+    *,
+    setup: str = "",
 ) -> subprocess.CompletedProcess[bytes]:
     directory.mkdir(exist_ok=True)
-    command = (
-        *prefix,
-        *helper_command("cluster.volumes.archive", verb, str(directory), *map(str, usage)),
-    )
-    return subprocess.run(command, input=stdin, capture_output=True, check=False)
+    command = prepared(setup, "cluster.volumes.archive", verb, str(directory), *map(str, usage))
+    return subprocess.run([*prefix, *command], input=stdin, capture_output=True, check=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import stat
@@ -9,7 +10,8 @@ import struct
 import subprocess
 import sys
 import tempfile
-from contextlib import chdir
+from collections.abc import Generator
+from contextlib import chdir, contextmanager
 from pathlib import Path
 from random import Random
 
@@ -23,6 +25,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.volumes.record import EXTENT_BYTES_MAX, Record
 from cluster.volumes.tar_format import encode_member
 from tests.support.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
+from tests.unit.prepared_helpers import failing
 from tests.unit.volumes.archive_process import ROOTLESS, helper
 from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, member
 
@@ -167,22 +170,95 @@ def test_any_tree_that_is_sent_is_also_restored(
         remove_tree(source.parent)
 
 
-def test_export_is_restorable_if_files_change_meanwhile(tmp_path: Path) -> None:
-    (source := tmp_path / "source").mkdir()
-    for name in "abc":
-        (source / name).write_bytes(b"x" * 2**21)
+@contextmanager
+def copying_meanwhile(source: Path, target: Path) -> Generator[None]:
+    """Export and restore a volume. The block runs within the export of its last, large file."""
     command = helper_command("cluster.volumes.archive", "export", str(source))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin
         assert process.stdout
         with process.stdin:
             process.stdin.write(MANIFEST)
-        archive = process.stdout.read(2**16)  # the helper is now blocked within c
+        archive = process.stdout.read(2**16)
+        yield
+        archive += process.stdout.read()
+    assert helper("restore", target, archive).stderr == b""
+
+
+def test_export_is_restorable_if_files_change_meanwhile(tmp_path: Path) -> None:
+    (source := tmp_path / "source").mkdir()
+    for name in "abc":
+        (source / name).write_bytes(b"x" * 2**21)
+    with copying_meanwhile(source, tmp_path / "new"):
         os.truncate(source / "c", 1)
         (source / "b").unlink()
-        archive += process.stdout.read()
-    assert helper("restore", tmp_path / "new", archive).stderr == b""
     assert {it.name for it in (tmp_path / "new").iterdir()} == {"a", "c"}
+
+
+@pytest.mark.parametrize("was_linked", [True, False])
+def test_new_file_is_exported_with_its_data_if_it_reuses_an_inode(
+    tmp_path: Path, was_linked: bool
+) -> None:
+    """Either the exported file or the new one has a single link, so they may be unrelated."""
+    (source := tmp_path / "source").mkdir()
+    (source / "c").write_bytes(b"x" * 2**21)
+    (source / "a").touch()
+    if was_linked:
+        (tmp_path / "link").hardlink_to(source / "c")
+    with copying_meanwhile(source, tmp_path / "new"):
+        (source / "c").replace(source / "a")
+        (source / "a").write_text("new")
+        if was_linked:
+            (tmp_path / "link").unlink()
+        else:
+            (tmp_path / "link").hardlink_to(source / "a")
+    assert (tmp_path / "new/a").read_bytes()[:9] == b"new"
+
+
+DELETED_AFTER_LISTING = """
+import os
+def listxattr(name, original=os.listxattr, **options):
+    return original("deleted" if name == "hard" else name, **options)
+os.listxattr = listxattr
+"""
+
+
+def test_hard_link_is_exported_with_its_data_if_the_first_one_is_deleted(source: Path) -> None:
+    archive = helper("export", source, MANIFEST, setup=DELETED_AFTER_LISTING).stdout
+    assert helper("restore", new := source.with_name("new"), archive).stderr == b""
+    assert (new / "directory/file").read_text() == "data"
+    assert not (new / "hard").exists()
+
+
+GROWN_AFTER_OPENING = """
+import os
+def fstat(descriptor, original=os.fstat):
+    status = original(descriptor)
+    return os.stat_result((*status[:6], min(status.st_size, 4096), *status[7:]))
+os.fstat = fstat
+"""
+
+
+def test_export_omits_data_that_is_appended_after_a_hole_meanwhile(source: Path) -> None:
+    archive = helper("export", source, MANIFEST, setup=GROWN_AFTER_OPENING).stdout
+    command = ("tar", "-xO", "data/sparse")
+    assert subprocess.check_output(command, input=archive) == bytes(4096)
+    assert helper("restore", source.with_name("new"), archive).stderr == b""
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_packed"),
+    [
+        (failing("os.listxattr", errno.ENOTSUP), True),
+        (failing("os.listxattr", errno.EIO), False),
+        ("import os; os.SEEK_DATA = 99", False),
+    ],
+    ids=["no attributes", "unreadable attributes", "failed seek"],
+)
+def test_copy_fails_rather_than_omit_attributes_or_data(
+    source: Path, fault: str, is_packed: bool
+) -> None:
+    assert helper("pack", source, setup=fault).stderr.startswith(b"OSError") != is_packed
 
 
 @pytest.mark.parametrize(
@@ -238,6 +314,17 @@ def test_root_record_cannot_lift_the_measured_size(tmp_path: Path, size: bytes) 
     file = record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, 5000")
     end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
     assert helper("unpack", tmp_path / "new", root + file + end, usage=(1, 9999, 9)).returncode
+
+
+def test_record_without_data_cannot_lift_the_measured_size(tmp_path: Path) -> None:
+    fifo = record("a", stat.S_IFIFO).replace(b"{}, 0", b"{}, -9999")
+    file = record("b", stat.S_IFREG).replace(b"{}, 0", b"{}, 5000")
+    done = helper("unpack", tmp_path / "new", stream_of(fifo + file), usage=(1, 9999, 9))
+    assert b"larger than measured" in done.stderr
+
+
+def test_stream_is_reported_as_truncated_without_its_last_byte(tmp_path: Path) -> None:
+    assert b"truncated record" in helper("unpack", tmp_path / "new", stream_of(b"")[:-1]).stderr
 
 
 def test_hard_links_need_no_inodes_on_the_target(source: Path) -> None:

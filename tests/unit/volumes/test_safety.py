@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
@@ -20,6 +21,7 @@ from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.plan import MountPoint
 from cluster.volumes.store import VolumeStore
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
+from tests.unit.prepared_helpers import failing, prepared
 
 
 @pytest.fixture
@@ -191,6 +193,25 @@ def test_copy_waits_for_the_disk_only_if_it_has_files(layer: Path, has_files: bo
         check=False,
     )
     assert result.stderr == (b"failed to sync\n" if has_files else b"")
+
+
+@pytest.mark.usefixtures("canary")
+@pytest.mark.parametrize("function", ["os.lchown", "os.listxattr", "syscalls.open_in_mount"])
+def test_copy_fails_rather_than_omit_files_or_metadata(layer: Path, function: str) -> None:
+    (volume := layer.with_name("volume")).mkdir()
+    arguments = ("cluster.volumes.copier", "files", "/data", str(volume), str(layer))
+    command = prepared(failing(function, errno.EIO), *arguments)
+    assert b"Input/output" in subprocess.run(command, capture_output=True, check=False).stderr
+
+
+def test_copy_skips_the_files_of_a_mount_in_the_image(canary: Path, layer: Path) -> None:
+    (volume := layer.with_name("volume")).mkdir()
+    (layer / "data/mounted").mkdir()
+    syscalls.mount(str(canary.parent), str(layer / "data/mounted"), "", syscalls.MS_BIND)
+    command = helper_command("cluster.volumes.copier", "files", "/data", str(volume), str(layer))
+    subprocess.run(command, check=True)
+    assert {it.name for it in volume.iterdir()} == {"file", "mounted"}
+    assert not list((volume / "mounted").iterdir())
 
 
 @pytest.mark.usefixtures("canary")
