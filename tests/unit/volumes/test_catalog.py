@@ -536,10 +536,12 @@ def test_unchanged_volume_is_attached_without_writing_to_the_disk(tmp_path: Path
     """A container can then start again on a full disk."""
     catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db", stack="shop")]
     held = catalog.attach("task", wanted)
+    catalog.attach("other", [VolumeRequest("/log")])
     (tmp_path / "volumes.json.next").mkdir()  # makes each write fail
     assert catalog.attach("task", wanted) == held
     catalog.set_departed("db", [])
     catalog.set_kept("task", is_kept=True)
+    catalog.set_kept("other", is_kept=False)
 
 
 def test_copy_from_an_image_is_known_to_be_unfinished_after_a_restart(tmp_path: Path) -> None:
@@ -587,9 +589,11 @@ def test_catalog_is_read_without_the_trash_directory(tmp_path: Path) -> None:
     assert open_catalog(tmp_path).find("db") == made
 
 
-def test_volume_name_cannot_be_a_path(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["../../raft", "/dev/null"])
+def test_volume_name_cannot_be_a_path(tmp_path: Path, name: str) -> None:
+    """The error does not reveal whether such a file exists."""
     with pytest.raises(InvalidArgumentError, match="invalid characters"):
-        open_catalog(tmp_path).attach("task", [VolumeRequest("/data", "../../raft")])
+        open_catalog(tmp_path).attach("task", [VolumeRequest("/data", name)])
 
 
 def test_new_volume_is_readable_by_any_user_of_its_task(tmp_path: Path) -> None:
@@ -637,3 +641,63 @@ def test_fstab_protects_a_catalog_that_has_not_recorded_its_disk(
     mount_table.FSTAB.write_text(f"LABEL=data {catalog.directory} ext4 nofail 0 2\n")
     missing = [Fault(FaultKind.STORAGE_MISSING, str(catalog.directory))]
     assert open_catalog(tmp_path).faults() == (missing if state == "emptied" else [])
+
+
+def test_loaded_catalog_repairs_a_file_that_is_damaged_under_it(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    made = catalog.create("db", {"a": "b"}, {})
+    (tmp_path / "volumes.json").write_text("damaged")
+    assert catalog.faults() == []
+    catalog.save()
+    assert open_catalog(tmp_path).find("db") == made
+
+
+def test_volume_is_known_to_be_lost_while_its_first_task_still_has_it(tmp_path: Path) -> None:
+    catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
+    catalog.attach("task", wanted)
+    shutil.rmtree(catalog.data("db").parent)
+    with pytest.raises(ConflictError, match="volume db is missing"):
+        open_catalog(tmp_path).attach("task", wanted)
+
+
+def test_anonymous_volume_gets_a_new_directory_if_it_has_lost_its_own(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    data = catalog.data(catalog.attach("task", [VolumeRequest("/log")])["/log"].name)
+    data.rmdir()
+    catalog.save()
+    assert data.is_dir()
+
+
+def test_labels_stay_for_a_task_without_a_stack_or_with_an_unknown_volume(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    made = catalog.create("db", {STACK_LABEL: ""}, {})
+    catalog.record_external([VolumeRequest("/a", "db"), VolumeRequest("/b", "new", stack="shop")])
+    assert catalog.volumes() == [made]
+
+
+def test_directory_of_all_volumes_holds_nothing_else(tmp_path: Path) -> None:
+    """Backup tools take each entry of /var/lib/docker/volumes for a volume."""
+    catalog = open_catalog(tmp_path)
+    for name in ("db", "removed"):
+        catalog.create(name, {}, {})
+    catalog.remove("removed")
+    assert [it.name for it in catalog.directory.iterdir()] == ["db"]
+
+
+def test_disk_that_was_given_up_is_not_reported_as_empty(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    catalog.create("db", {}, {})
+    catalog.record_disks({str(catalog.directory): DiskRecord()})
+    shutil.rmtree(catalog.data("db").parent)
+    assert open_catalog(tmp_path).faults() == []
+
+
+def test_options_stay_unknown_if_their_first_declaration_is_interrupted(tmp_path: Path) -> None:
+    open_catalog(tmp_path).data("db").mkdir(parents=True)
+    (tmp_path / "volumes.json").write_text("damaged")
+    (tmp_path / "volumes.json.next").mkdir()  # makes each write fail
+    with pytest.raises(IsADirectoryError):
+        open_catalog(tmp_path).create("db", {}, {})
+    assert open_catalog(tmp_path).unknown() == ["db"]
+    with pytest.raises(ConflictError, match="failed to use volume on this node: "):
+        open_catalog(tmp_path).create("", {}, {})

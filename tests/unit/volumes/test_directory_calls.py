@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import stat
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
+from cluster.linux import syscalls
 from cluster.volumes.directory_calls import (
     SEARCHED_DIRECTORIES_MAX,
     make_directories,
@@ -58,3 +60,18 @@ def test_new_directory_gets_the_owner_of_its_unchanged_parent(tmp_path: Path) ->
     found = [(tmp_path / name).stat() for name in ("old", "old/new")]
     assert [(it.st_uid, it.st_gid) for it in found] == [(70, 71), (70, 71)]
     assert [stat.S_IMODE(it.st_mode) for it in found] == [0o700, 0o755]
+
+
+def test_identity_tells_disks_and_directories_apart_but_survives_a_reboot(tmp_path: Path) -> None:
+    def identity(*, device: int = 8, file_system: int = 77, born_at_ns: int = 5) -> str:
+        status = Mock(st_mode=stat.S_IFDIR, st_dev=device, st_ino=2)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(os, "stat", Mock(return_value=status))
+            patch.setattr(os, "statvfs", Mock(return_value=Mock(f_fsid=file_system)))
+            patch.setattr(syscalls, "birth_time_ns", Mock(return_value=born_at_ns))
+            return read_contents(str(tmp_path)).identity
+
+    assert identity() == identity(device=9)
+    assert identity(device=8, file_system=8) == identity(device=9, file_system=9), "as on XFS"
+    assert identity() not in (identity(file_system=78), identity(born_at_ns=6))
+    assert identity(born_at_ns=0) == ""

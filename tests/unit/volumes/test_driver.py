@@ -55,3 +55,8 @@ def test_other_drivers_are_rejected_by_name() -> None:
     check_driver("local")
     with pytest.raises(ClusterError, match='"rexray/dobs" is not supported'):
         check_driver("rexray/dobs")
+
+
+def test_short_name_gets_the_error_of_docker() -> None:
+    with pytest.raises(InvalidArgumentError, match="volume name is too short"):
+        check_name("a")
