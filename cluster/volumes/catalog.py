@@ -630,12 +630,13 @@ class Catalog:
         A task whose mounts are lost too may use any of the `volumes`, so it reserves them all.
         """
         uses: dict[str, list[VolumeRef]] = {}
+        directory = Path(self._view().path)  # the sources of mounts have no symlinks
         for task in self._path.parent.glob("tasks/*/"):
             try:
                 uses[task.name] = [
-                    VolumeRef(mount.target, name)
+                    VolumeRef(mount.target, source.parent.name)
                     for mount in read_json(task / "mounts.json", _TaskMounts).mounts
-                    if Path(mount.source) == self.data(name := Path(mount.source).parent.name)
+                    if (source := Path(mount.source)) == directory / source.parent.name / "_data"
                 ]
             except DamagedFileError:
                 uses[task.name] = [VolumeRef("", name) for name in volumes]

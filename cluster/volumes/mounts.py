@@ -204,11 +204,23 @@ class TaskMounts:
     ) -> tuple[MountPoint, ...]:
         private = await asyncio.to_thread(self._private_aliases)
         found = [_as_bind(mount, volumes.get(mount.target)) for mount in mounts]
-        sources = {target: str(volume.path) for target, volume in volumes.items()}
+        sources: dict[str, str] = {}
         for mount in found:
             if mount.kind is MountKind.BIND:
                 sources[mount.target] = await self._source(mount, private)
+            elif mount.kind is MountKind.VOLUME:
+                sources[mount.target] = await self._volume_source(volumes[mount.target].path)
         return plan(found, sources, private, str(HOST_SOCKET))
+
+    async def _volume_source(self, data: Path) -> str:
+        """Return the host path of a volume's files, if `volumes` is a link to another disk too.
+
+        A link below `volumes` stays, so the shim refuses it. A task that can write there, such as a
+        backup tool, could otherwise give itself any directory of the host.
+        """
+        volumes = data.parents[1]
+        located = await self.storage.locate(volumes)
+        return str(Path(located.path, data.relative_to(volumes)))
 
     def _private_aliases(self) -> list[str]:
         """Return the node's private paths, including their aliases through other mounts."""

@@ -96,8 +96,18 @@ def _make_inner_mount_points(place: str, target: str, targets: dict[str, bool]) 
     os.umask(mask)
 
 
+def _open_source(source: str) -> int:
+    try:
+        return syscalls.open_without_links(source)
+    except OSError as error:
+        if error.errno != errno.ELOOP:
+            raise
+        cause = "the path contains a symbolic link: replace it with a bind mount in /etc/fstab"
+        raise OSError(errno.ELOOP, cause, source) from error
+
+
 def _bind(source: str, place: str, options: list[str], hidden: list[str]) -> None:
-    opened = syscalls.open_without_links(source)
+    opened = _open_source(source)
     try:
         mode = os.fstat(opened).st_mode
         if DEV in options and not stat.S_ISCHR(mode):

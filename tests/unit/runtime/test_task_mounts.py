@@ -366,3 +366,30 @@ async def test_deeply_nested_task_directory_is_removed(tmp_path: Path) -> None:
     await runtime.remove("deeptask")
     assert not await runtime.adopt()
     await runtime.close()
+
+
+async def link_to_another_disk(node: Node, linked: str, disk: Path) -> Mount:
+    """Create a volume with a file, and replace one of its directories with a symlink."""
+    data = node.volumes.mount_point(await node.volumes.create("db", {}, {}))
+    (data / "rows").write_text("rows")
+    link = node.volumes.docker_root / linked
+    link.symlink_to(link.rename(disk))
+    return Mount(MountKind.VOLUME, "/mnt", "db")
+
+
+@needs_root
+async def test_volume_is_mounted_if_the_directory_of_all_volumes_is_a_link(
+    node: Node, tmp_path: Path
+) -> None:
+    volume = await link_to_another_disk(node, "volumes", tmp_path / "disk")
+    assert await node.run("cat /mnt/rows", volume) == "rows"
+
+
+@needs_root
+@pytest.mark.parametrize("linked", ["volumes/db", "volumes/db/_data"])
+async def test_link_cannot_redirect_a_single_volume(
+    node: Node, tmp_path: Path, linked: str
+) -> None:
+    volume = await link_to_another_disk(node, linked, tmp_path / "disk")
+    with pytest.raises(TaskRuntimeError, match="replace it with a bind mount"):
+        await node.run("cat /mnt/rows", volume)

@@ -13,10 +13,11 @@ from cluster.linux import syscalls
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
 from cluster.model.faults import Fault, FaultKind
+from cluster.runtime.prepare import save_mounts
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.directory_calls import read_contents
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
-from cluster.volumes.mounts import MountRequest, TaskMounts
+from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
 from cluster.volumes.store import VolumeStore
 
 
@@ -73,6 +74,18 @@ async def test_volume_is_restored_to_the_disk_of_all_volumes(
     assert rows_on(disk) == [disk / "db/_data/rows"]
     with closing(VolumeStore(tmp_path, lambda: 1.0)) as restarted:
         assert await restarted.volumes() == [Volume("db", 1.0)]
+
+
+@pytest.mark.usefixtures("disk")
+async def test_users_of_the_disk_of_all_volumes_are_found_without_the_catalog(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    volume = Mount(MountKind.VOLUME, "/data", "db", is_not_copied=True)
+    (task := tmp_path / "tasks/task").mkdir(parents=True)
+    save_mounts(task, await mounts.prepare("task", [volume], ImageFiles()))
+    (tmp_path / "volumes.json").write_text("damaged")
+    assert Catalog(tmp_path, lambda: 1.0).users("db") == ["task"]
 
 
 async def test_removal_spares_the_files_of_a_mount_in_the_volume(
