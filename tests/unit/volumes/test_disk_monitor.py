@@ -19,6 +19,7 @@ from cluster.volumes import task_disks
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
 from cluster.volumes.task_disks import Records, Source, TaskDisks
 from tests.unit.polling import wait_until
+from tests.unit.volumes.monitoring import monitor_once
 
 pytestmark = pytest.mark.usefixtures("canary")
 
@@ -45,14 +46,7 @@ class Node:
         return raised.value.kind, raised.value.disk
 
     async def monitor(self) -> set[Fault]:
-        """Return the faults that one round of the monitor reports."""
-        board, unchecked = FaultBoard(), Fault(FaultKind.HOST_CHANGED)
-        board.set("disks of tasks", [unchecked])
-        async with TaskGroup() as group:
-            running = group.create_task(self.disks.monitor(board))
-            await wait_until(lambda: unchecked not in board.current())
-            running.cancel()
-        return set(board.current())
+        return await monitor_once(self.disks)
 
 
 @pytest.fixture

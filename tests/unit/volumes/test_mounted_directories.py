@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import os
 import shutil
-from collections.abc import Generator
-from contextlib import closing
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, closing, nullcontext
 from pathlib import Path
 
 import pytest
 
+from cluster.aio.storage import StorageGuard, StorageTimeoutError
+from cluster.aio.task_group import TaskGroup
 from cluster.linux import syscalls
+from cluster.linux.mount_table import MountEntry
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
-from cluster.model.faults import Fault, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.runtime.prepare import save_mounts
+from cluster.volumes import task_disks
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
 from cluster.volumes.directory_calls import read_contents
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError
 from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
 from cluster.volumes.store import VolumeStore
+from tests.unit.polling import wait_until
+from tests.unit.volumes.monitoring import monitor_once
 
 
 @pytest.fixture(autouse=True)
@@ -242,3 +249,106 @@ async def test_removal_on_a_full_disk_is_saved_once_the_files_are_deleted(
         (data / "rows").write_bytes(bytes(2**20))
     await store.remove("db", ["ended"])
     assert Catalog(tmp_path, lambda: 1.0).users("db") == []
+
+
+async def test_store_accepts_the_loss_of_the_disk_of_all_volumes(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    disk = mount_disk(tmp_path / "docker/volumes")
+    Catalog(tmp_path, lambda: 1.0).create("db", {}, {})
+    syscalls.unmount(str(disk), 0)
+    assert await store.accept_disk(str(disk))
+
+
+@pytest.mark.parametrize("is_recursive", [True, False])
+@pytest.mark.parametrize("is_adopted", [True, False])
+async def test_disk_below_bound_data_is_needed_only_by_a_recursive_mount(
+    store: VolumeStore,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_recursive: bool,
+    is_adopted: bool,
+) -> None:
+    monkeypatch.setattr(task_disks, "_WITHOUT_DATA", {"ramfs"})
+    inner = mount_disk(tmp_path / "srv/wal")
+    mount = Mount(MountKind.BIND, "/data", str(inner.parent), is_recursive=is_recursive)
+    request = MountRequest("task", [mount], "db.1", ["/data"])
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    await (mounts.resume if is_adopted else mounts.begin)(request)
+    await monitor_once(store.disks)
+    syscalls.unmount(str(inner), 0)
+    with pytest.raises(DiskUnavailableError) if is_recursive else nullcontext():
+        await mounts.check(request)
+
+
+async def test_released_task_has_neither_volumes_nor_faults(
+    store: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_disks, "LINGER_S", 0.0)
+    syscalls.make_read_only(disk := str(mount_disk(tmp_path / "srv")))
+    wanted = [Mount(MountKind.BIND, "/a", disk), Mount(MountKind.VOLUME, "/b", is_not_copied=True)]
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    await mounts.prepare("task", wanted, ImageFiles())
+    await mounts.begin(MountRequest("task", wanted))
+    assert await monitor_once(store.disks)
+    await mounts.release("task")
+    assert not await monitor_once(store.disks)
+    assert not await store.volumes()
+
+
+class HangingDisk(StorageGuard):
+    """Lets a new disk at the directory of all volumes hang."""
+
+    def __init__(self, data_root: Path) -> None:
+        super().__init__(data_root)
+        self.disk = str(mount_disk(data_root / "docker/volumes"))
+        self.is_hung = False
+        self.is_noticed = False
+        """Whether an earlier probe has found out, so that `watching` fails at once."""
+
+    async def usage(self, mount: MountEntry) -> os.statvfs_result:
+        if self.is_hung and mount.point == self.disk:
+            raise StorageTimeoutError(self.disk)
+        return await super().usage(mount)
+
+    @asynccontextmanager
+    async def watching(self, path: str | Path) -> AsyncGenerator[None]:
+        if self.is_noticed and str(path) == self.disk:
+            raise StorageTimeoutError(self.disk)
+        yield
+
+
+async def test_disk_of_all_volumes_is_a_fault_if_it_hangs_from_the_start(tmp_path: Path) -> None:
+    guard, board = HangingDisk(tmp_path), FaultBoard()
+    guard.is_hung = True
+    with closing(VolumeStore(tmp_path, lambda: 1.0, storage=guard)) as store:
+        with pytest.raises(StorageTimeoutError):
+            await store.volumes()
+        async with TaskGroup() as group:
+            running = group.create_task(store.report_damage(board))
+            await wait_until(board.current, timeout_s=3)
+            running.cancel()
+    assert list(board.current()) == [Fault(FaultKind.STORAGE_HUNG, guard.disk)]
+
+
+async def test_task_without_data_starts_while_the_disk_of_all_volumes_hangs(tmp_path: Path) -> None:
+    guard = HangingDisk(tmp_path)
+    guard.is_hung = True
+    wanted = [Mount(MountKind.TMPFS, "/a"), Mount(MountKind.BIND, "/b", "/var/run/docker.sock")]
+    request = MountRequest("task", wanted, stack="shop")
+    with closing(VolumeStore(tmp_path, lambda: 1.0, storage=guard)) as store:
+        mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+        await mounts.check(request)
+        assert len(await mounts.prepare("task", wanted, ImageFiles())) == len(wanted)
+        await mounts.resume(request)
+
+
+async def test_bind_mount_is_checked_after_the_disk_of_all_volumes_has_hung(tmp_path: Path) -> None:
+    guard = HangingDisk(tmp_path)
+    request = MountRequest("task", [Mount(MountKind.BIND, "/data", "/canary")])
+    with closing(VolumeStore(tmp_path, lambda: 1.0, storage=guard)) as store:
+        await store.volumes()
+        guard.is_hung = True
+        assert not await store.volumes(), "the list is in memory, and needs no probe"
+        guard.is_noticed = True
+        await TaskMounts(store, socket=tmp_path / "api", private=()).check(request)

@@ -20,6 +20,7 @@ VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
         ([ROOT, VAR, "30 22 8:2 /lib /srv rw - ext4 /dev/sda2 rw"], ["/srv/hivewire"]),
         ([ROOT, VAR, "30 22 8:2 /lib/hivewire /srv rw - ext4 /dev/sda2 rw"], ["/srv"]),
         ([ROOT, VAR, "30 22 8:2 /lib/hivewire/raft /srv rw - ext4 /dev/sda2 rw"], ["/srv"]),
+        ([ROOT, VAR, "30 23 8:2 /lib/hivewire/a /var/lib/hivewire/b rw - ext4 /dev/sda2 rw"], []),
         ([ROOT, VAR, "30 22 8:2 /lib/other /srv rw - ext4 /dev/sda2 rw"], []),
         ([ROOT, "30 22 8:1 / /host rw - ext4 /dev/sda1 rw"], ["/host/var/lib/hivewire"]),
     ],

@@ -37,6 +37,7 @@ def show(points: tuple[MountPoint, ...]) -> list[str]:
         ([Mount(MountKind.BIND, "/data", "/srv", is_recursive=False)], ["/data <- /srv bind"]),
         ([Mount(MountKind.TMPFS, "/t", is_executable=True)], ["/t <-  exec"]),
         ([bind("/run", "/var/run")], ["/var/run <- /run rbind -/hivewire -/hw.sock"]),
+        ([bind("/run/hw.sock", "/api")], ["/api <- /run/hw.sock rbind"]),
         ([bind("/var/lib/hivewire2", "/x")], ["/x <- /var/lib/hivewire2 rbind"]),
         (
             [
@@ -87,4 +88,9 @@ def test_socket_gets_a_placeholder_only_inside_a_mount_of_the_hosts_run() -> Non
 
 def test_mount_of_the_hosts_run_gets_no_placeholder_for_another_file() -> None:
     mounts = [bind("/run", "/run"), bind("/srv/file", "/run/docker.sock")]
+    assert plan(mounts, {it.target: it.source for it in mounts}, ())[0].options == ("rbind",)
+
+
+def test_only_run_is_the_same_directory_with_and_without_var() -> None:
+    mounts = [bind("/run", "/var/api"), bind("/var/run/docker.sock", "/api/docker.sock")]
     assert plan(mounts, {it.target: it.source for it in mounts}, ())[0].options == ("rbind",)

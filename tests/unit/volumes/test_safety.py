@@ -9,6 +9,7 @@ import sys
 from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,12 +17,15 @@ from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, MountKind
 from cluster.model.errors import FailedPreconditionError, ForbiddenError, UnimplementedError
+from cluster.model.faults import FaultKind
+from cluster.model.label_names import STACK_LABEL
 from cluster.volumes.catalog import Catalog, VolumeRequest
-from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
 from cluster.volumes.plan import MountPoint
 from cluster.volumes.store import VolumeStore
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 from tests.unit.prepared_helpers import failing, prepared
+from tests.unit.volumes.monitoring import monitor_once
 
 
 @pytest.fixture
@@ -269,3 +273,59 @@ async def test_docker_directory_is_created_for_a_task_that_binds_it(
     (point,) = await mounts.prepare("task", [mount], ImageFiles())
     assert point.source == str(store.docker_root / "containers")
     assert store.docker_root.stat().st_mode & 0o077 == 0
+
+
+async def test_bind_mount_masks_only_the_outermost_private_path_and_creates_nothing(
+    tmp_path: Path, store: VolumeStore
+) -> None:
+    """A mask inside another one would have no mount point."""
+    private = [tmp_path / "state", tmp_path / "state/keys"]
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=private)
+    mount = Mount(MountKind.BIND, "/host", str(tmp_path))
+    (point,) = await mounts.prepare("task", [mount], ImageFiles())
+    assert point.hidden == ("/state",)
+    assert not store.docker_root.exists()
+
+
+async def test_adopted_task_takes_its_stacks_label_off_an_external_volume(
+    tmp_path: Path, store: VolumeStore
+) -> None:
+    await store.create("db", {STACK_LABEL: "shop"}, {})
+    request = MountRequest("task", [Mount(MountKind.VOLUME, "/data", "db")], stack="shop")
+    await TaskMounts(store, socket=tmp_path / "api", private=()).resume(request)
+    assert (await store.find("db")).labels == {}
+
+
+async def test_task_is_prepared_again_without_writing_to_the_disk(
+    tmp_path: Path, store: VolumeStore
+) -> None:
+    """A container can then start again on a full disk."""
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    wanted = [Mount(MountKind.VOLUME, "/data", "db", is_not_copied=True)]
+    points = await mounts.prepare("task", wanted, ImageFiles())
+    (tmp_path / "volumes.json.next").mkdir()  # makes each write fail
+    assert await mounts.prepare("task", wanted, ImageFiles()) == points
+
+
+async def test_volume_is_mounted_if_the_data_root_is_in_the_directory_of_docker(
+    tmp_path: Path, store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.volumes.mounts.DOCKER_ROOT", tmp_path)
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    wanted = [Mount(MountKind.VOLUME, "/data", "db", is_not_copied=True)]
+    (point,) = await mounts.prepare("task", wanted, ImageFiles())
+    assert point.source == str(store.mount_point(await store.find("db")))
+
+
+async def test_server_that_refuses_a_mount_is_a_fault_until_it_accepts_one(
+    tmp_path: Path, store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.volumes.store.run", AsyncMock(side_effect=["Host is down", ""]))
+    options = (("type", "nfs"), ("o", "addr=127.0.0.1"), ("device", ":/srv"))
+    wanted = [Mount(MountKind.VOLUME, "/data", "db", is_not_copied=True, driver_options=options)]
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    with pytest.raises(FailedPreconditionError, match=r"^failed to mount local volume db: Host is"):
+        await mounts.prepare("task", wanted, ImageFiles(), "db.1")
+    assert {it.kind for it in await monitor_once(store.disks)} == {FaultKind.STORAGE_HUNG}
+    await mounts.prepare("task", wanted, ImageFiles(), "db.1")
+    assert not await monitor_once(store.disks)

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+import threading
 from collections.abc import AsyncGenerator
+from contextlib import closing
 from pathlib import Path
 
 import psutil
 import pytest
 
+from cluster.aio.local_events import LocalEvents
 from cluster.aio.task_group import TaskGroup
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
@@ -301,3 +304,59 @@ async def test_server_of_a_volume_is_passed_to_the_kernel_by_address(
 
     monkeypatch.setattr("cluster.volumes.store.run", mount)
     await attach(store, "task", "remote", type="nfs", device=":/srv", o="addr=localhost,,rw")
+
+
+async def test_creation_and_deletion_of_a_volume_are_events(tmp_path: Path) -> None:
+    events, seen = LocalEvents(), list[tuple[object, ...]]()
+    events.subscribe(lambda *event: seen.append(event[:3]))
+    with closing(VolumeStore(tmp_path, lambda: 1.0, events)) as store:
+        for _ in range(2):
+            await store.create("db", {}, {})
+        await store.remove("db")
+    assert seen == [("volume", "create", "db"), ("volume", "destroy", "db")]
+
+
+async def test_volumes_of_a_task_are_listed_only_once_the_catalog_is_read(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    """The event loop asks, and must not wait for a disk."""
+    volume = await attach(store, "task", "db")
+    with closing(VolumeStore(tmp_path / "node", lambda: 1.0)) as restarted:
+        assert restarted.used_by("task") == {}
+        await restarted.volumes()
+        assert restarted.used_by("task") == {"/v": ("db", volume.path)}
+
+
+@pytest.mark.usefixtures("canary")
+async def test_tmpfs_volume_keeps_its_files_if_a_task_attaches_during_the_release(
+    store: VolumeStore,
+) -> None:
+    volume = await attach(store, "old", "cache", type="tmpfs", device="tmpfs")
+    (volume.path / "file").touch()
+    await asyncio.gather(store.release("old"), attach(store, "new", "cache"))
+    assert (volume.path / "file").exists()
+
+
+async def test_damage_is_not_checked_again_before_the_interval_ends(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.volumes.store.RECHECK_S", 3600)
+    data, board = (await attach(store, "task", "db")).path, FaultBoard()
+    data.rmdir()
+    data.touch()
+    async with TaskGroup() as group:
+        running = group.create_task(store.report_damage(board))
+        await wait_until(board.current)
+        data.unlink()
+        for _ in range(3):  # these queue behind any further check
+            await store.volumes()
+        running.cancel()
+    assert board.current()
+
+
+async def test_closed_store_leaves_no_thread(store: VolumeStore) -> None:
+    before = set(threading.enumerate())
+    await store.volumes()
+    started = set(threading.enumerate()) - before
+    store.close()
+    await wait_until(lambda: not any(it.is_alive() for it in started), timeout_s=5)

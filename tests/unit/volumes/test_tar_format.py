@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from cluster.volumes import tar_format
 from cluster.volumes.record import Record
 from cluster.volumes.tar_format import ArchiveReader, encode_member
-from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, decode, member
+from tests.unit.volumes.exports import MANIFEST, SMALL, TIMES, archive_of, decode, member
 
 
 def test_archive_that_is_truncated_at_any_byte_is_rejected() -> None:
@@ -191,3 +191,17 @@ def test_read_error_is_not_blamed_on_the_archive() -> None:
 
     with pytest.raises(OSError, match="Input/output error"):
         list(ArchiveReader(FailingDisk(SMALL)).members_untrusted())
+
+
+def test_file_without_holes_is_stored_in_the_format_that_any_tar_reads(tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(b"rows")
+    record = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 4)
+    with (tmp_path / "a").open("rb") as file:
+        assert b"GNU" not in b"".join(encode_member("/a", record, [(0, 4)], file.fileno()))
+
+
+def test_size_of_a_directory_is_not_followed_by_data() -> None:
+    """As for tar, which must see the same members."""
+    info = tarfile.TarInfo("data/a")
+    info.type, info.size, info.pax_headers = tarfile.DIRTYPE, 512, TIMES
+    assert "b" in [it.name for it, _ in decode(archive_of(info.tobuf(), member("data/b")))]
