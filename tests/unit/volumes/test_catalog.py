@@ -87,7 +87,8 @@ def test_directory_without_entry_is_a_volume(tmp_path: Path) -> None:
     data = open_catalog(tmp_path).data("from-docker")
     data.mkdir(parents=True)
     (data / "file").touch()
-    assert [volume.name for volume in open_catalog(tmp_path).volumes()] == ["from-docker"]
+    os.utime(data.parent, (5, 5))
+    assert open_catalog(tmp_path).volumes() == [Volume("from-docker", created_at=5)]
 
 
 def test_completed_operations_survive_kill(tmp_path: Path) -> None:

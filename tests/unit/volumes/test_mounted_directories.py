@@ -195,6 +195,13 @@ def test_catalog_does_not_look_into_the_disk_of_one_volume(tmp_path: Path, is_li
     assert Catalog(tmp_path, lambda: 1.0).attach("second", [VolumeRequest("/data", "db")]) == held
 
 
+def test_volume_keeps_its_labels_while_its_own_disk_lacks_the_directory(tmp_path: Path) -> None:
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    made = catalog.create("db", {"a": "b"}, {})
+    mount_disk(catalog.data("db").parent)
+    assert Catalog(tmp_path, lambda: 1.0).volumes() == [made]
+
+
 async def test_volume_is_created_on_the_disk_at_its_directory(
     store: VolumeStore, tmp_path: Path
 ) -> None:
