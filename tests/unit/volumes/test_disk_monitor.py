@@ -544,3 +544,11 @@ async def test_refusal_cannot_be_accepted_after_it_has_expired(
     await node.monitor()
     mount("/srv")
     assert not await node.disks.accept("/srv")
+
+
+async def test_private_mount_of_a_user_is_no_part_of_bound_data(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    private = MountEntry("2", "1", "0:2", "/", "/srv/private", "fuse.sshfs", is_of_other_user=True)
+    monkeypatch.setattr(task_disks, "read_mounts", lambda: [private])
+    assert await node.disks.disks_below(bound("/srv")) == []

@@ -348,6 +348,7 @@ async def test_task_without_data_starts_while_the_disk_of_all_volumes_hangs(tmp_
         await mounts.check(request)
         assert len(await mounts.prepare("task", wanted, ImageFiles())) == len(wanted)
         await mounts.resume(request)
+        await mounts.check(MountRequest("other", [Mount(MountKind.VOLUME, "/anonymous")]))
 
 
 async def test_bind_mount_is_checked_after_the_disk_of_all_volumes_has_hung(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Generator
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -16,7 +16,12 @@ import pytest
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, Mount, MountKind
-from cluster.model.errors import FailedPreconditionError, ForbiddenError, UnimplementedError
+from cluster.model.errors import (
+    FailedPreconditionError,
+    ForbiddenError,
+    MissingSourceError,
+    UnimplementedError,
+)
 from cluster.model.faults import FaultKind
 from cluster.model.label_names import STACK_LABEL
 from cluster.volumes.catalog import Catalog, VolumeRequest
@@ -329,3 +334,14 @@ async def test_server_that_refuses_a_mount_is_a_fault_until_it_accepts_one(
     assert {it.kind for it in await monitor_once(store.disks)} == {FaultKind.STORAGE_HUNG}
     await mounts.prepare("task", wanted, ImageFiles(), "db.1")
     assert not await monitor_once(store.disks)
+
+
+@pytest.mark.parametrize("creates_source", [True, False])
+async def test_missing_source_is_created_only_on_request(
+    tmp_path: Path, store: VolumeStore, creates_source: bool
+) -> None:
+    mounts, source = TaskMounts(store, socket=tmp_path / "api", private=()), tmp_path / "new"
+    mount = Mount(MountKind.BIND, "/data", str(source), creates_source=creates_source)
+    with nullcontext() if creates_source else pytest.raises(MissingSourceError):
+        await mounts.prepare("task", [mount], ImageFiles())
+    assert source.exists() == creates_source

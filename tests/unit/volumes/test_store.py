@@ -273,10 +273,10 @@ async def test_command_fails_by_its_exit_status(script: str, expected: str) -> N
 async def test_command_is_killed_when_it_is_canceled(tmp_path: Path) -> None:
     """A copy would otherwise go on writing to a volume that a task already uses."""
     file = tmp_path / "pid"
+    # The output blocks until `run` reads it. Before that, asyncio itself would kill the process.
+    script = f"head -c 1000000 /dev/zero >&2; echo $$ >{file}; exec sleep 99"
     async with TaskGroup() as group:
-        running = group.create_task(
-            run("sh", "-c", f"echo $$ >{file}; exec sleep 99", timeout_s=99)
-        )
+        running = group.create_task(run("sh", "-c", script, timeout_s=99))
         await wait_until(lambda: file.exists() and file.read_text())
         process = psutil.Process(int(file.read_text()))
         running.cancel()
@@ -308,7 +308,7 @@ async def test_server_of_a_volume_is_passed_to_the_kernel_by_address(
 
 async def test_creation_and_deletion_of_a_volume_are_events(tmp_path: Path) -> None:
     events, seen = LocalEvents(), list[tuple[object, ...]]()
-    events.subscribe(lambda *event: seen.append(event[:3]))
+    events.subscribe(lambda kind, action, name, _attributes, _: seen.append((kind, action, name)))
     with closing(VolumeStore(tmp_path, lambda: 1.0, events)) as store:
         for _ in range(2):
             await store.create("db", {}, {})
