@@ -119,3 +119,15 @@ def test_container_starts_on_the_networks_that_were_connected_while_it_was_stopp
 def test_connected_network_takes_the_interface_that_a_disconnect_has_freed() -> None:
     snapshot = box_after(REQUEST, BEGIN, c.DisconnectTask(TASK, NET), CONNECT, ATTACH)
     assert interface_layout(snapshot.tasks[TASK]) == (BACK, BRIDGE)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [([], ()), ([c.DisconnectTask(TASK, NET), c.ConnectTask(TASK, *SPEC.networks)], (NET, BRIDGE))],
+    ids=["unchanged", "reconnected"],
+)
+def test_new_run_records_its_interfaces_only_if_the_networks_have_changed(
+    changes: list[c.Change], expected: tuple[str, ...]
+) -> None:
+    """`network flows` attributes no address to a container that has such a record."""
+    assert box_after(*changes, REQUEST, BEGIN).tasks[TASK].interfaces == expected

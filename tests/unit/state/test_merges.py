@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.model.ids import NetworkId, NodeId
+from cluster.model.ids import NetworkId, NodeId, TaskId
 from cluster.model.network import Network, NetworkSpec, SubnetSpec
 from cluster.model.node import NodeDescription, NodeState
 from cluster.model.service import (
@@ -96,6 +96,19 @@ def test_repeated_allocation_keeps_the_host_ports_that_were_chosen_for_a_task() 
     chosen = (PortSpec("tcp", 80, 61000, PublishMode.HOST),)
     snapshot = after(c.PutTask(replace(task(TaskState.ASSIGNED, NODE), host_ports=chosen)))
     assert is_ignored(snapshot, c.AllocateTask(TASK, (), 1.0))
+
+
+def test_status_report_keeps_the_order_of_the_tasks_of_a_node() -> None:
+    first = task(TaskState.STARTING, NODE)
+    second = replace(first, id=TaskId("t-2"))
+    report = c.ReportStatus(TASK, NODE, TaskStatus(TaskState.RUNNING))
+    snapshot = after(c.PutTask(first), c.PutTask(second), report)
+    assert list(snapshot.tasks.by_node[NODE]) == [first.id, second.id]
+
+
+def test_task_table_is_shared_between_snapshots_if_no_task_changes() -> None:
+    snapshot = after(c.PutTask(task()))
+    assert then(snapshot, c.PutNode(W1)).tasks is snapshot.tasks
 
 
 def test_task_serves_only_once_its_ports_are_open() -> None:

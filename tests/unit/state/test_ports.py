@@ -10,6 +10,7 @@ from cluster.model.container import FileReference
 from cluster.model.errors import FailedPreconditionError, ForbiddenError, NotFoundError
 from cluster.model.https.settings import Https
 from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.network import ENCRYPTED_OPTION, Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.model.service import Endpoint, PortSpec, PublishMode, Service, ServiceSpec, TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
@@ -17,6 +18,7 @@ from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state import changes as c
 from cluster.state.guests import displaced_ports, occupied_ports
 from cluster.state.ports import TASK_PORTS, can_roll_back, free_ports, port_holders, used_ports
+from cluster.state.snapshot import Snapshot
 from dataplane.access import Access
 from tests.unit.state.objects import (
     CLUSTER,
@@ -193,6 +195,12 @@ def test_warning_names_only_the_port_that_a_service_takes_from_a_worker() -> Non
     assert warning.startswith(f"port '{NUMBER}' is already in use by container 'box' on node w1")
 
 
+def test_port_of_a_replica_is_not_reported_as_that_of_a_container() -> None:
+    snapshot = then(EMPTY, replica(HOST))
+    assert not list(displaced_ports(snapshot, [INGRESS]))
+    assert not list(occupied_ports(snapshot, {NUMBER}))
+
+
 @pytest.mark.parametrize("port", [replace(HOST, protocol="udp"), replace(HOST, published_port=81)])
 def test_port_is_not_occupied_by_another_protocol_or_number(port: PortSpec) -> None:
     assert not list(occupied_ports(then(EMPTY, container(port)), {NUMBER}))
@@ -263,3 +271,42 @@ def test_late_assignment_has_the_current_restrictions(meanwhile: c.Change, acces
 def test_plain_network_is_created_while_a_service_has_the_wireguard_port() -> None:
     vpn = publish(PortSpec("udp", 80, CLUSTER.encrypted_path_port))
     assert NET in then(EMPTY, vpn, c.PutNetwork(network())).networks
+
+
+def test_new_task_has_no_ports_until_it_is_allocated() -> None:
+    """The orchestrator would replace a task whose ports are allocated but empty."""
+    allocate = c.AllocateService(WEB, Endpoint((HOST,)), EMPTY.index + 1)
+    snapshot = then(EMPTY, c.PutService(service(ports=(HOST,))), allocate, c.PutTask(task()))
+    restrict = c.PutService(service(ports=(replace(HOST, access=OFFICE),)))
+    waiting = c.ReportStatus(TASK, None, TaskStatus(TaskState.NEW, 1.0, "waiting for addresses"))
+    snapshot = then(snapshot, restrict, waiting)
+    assert snapshot.tasks[TASK].host_ports is None
+
+    allocated = then(snapshot, c.AllocateTask(TASK, (), 2.0)).tasks[TASK]
+    assert allocated.host_ports == restrict.service.spec.ports
+
+
+def test_services_are_allocated_if_each_leaves_a_host_port_to_the_scheduler() -> None:
+    dynamic = replace(HOST, published_port=0)
+    snapshot = EMPTY
+    for name in ("first", "second"):
+        allocate = c.AllocateService(ServiceId(name), Endpoint((dynamic,)), snapshot.index + 1)
+        snapshot = then(snapshot, publish(dynamic, name=name), allocate)
+    assert all(it.endpoint for it in snapshot.services.values())
+
+
+@pytest.mark.parametrize("requested", [None, (replace(HOST, published_port=0),)])
+def test_assignment_is_ignored_if_its_port_was_taken_meanwhile(
+    requested: tuple[PortSpec, ...] | None,
+) -> None:
+    snapshot = then(EMPTY, c.PutTask(replace(task(TaskState.PENDING), host_ports=requested)))
+    assign = c.AssignTask(TASK, NODE, 2, 1.0, (HOST,))
+    assert not is_ignored(snapshot, assign)
+    assert is_ignored(then(snapshot, publish(INGRESS)), assign)
+
+
+def test_ports_are_checked_without_a_cluster_object() -> None:
+    """An unexpected exception in `apply` would stop every manager, at each replay of the log."""
+    encrypted = Network(NET, NetworkSpec("shop", options={ENCRYPTED_OPTION: "true"}))
+    snapshot = then(Snapshot(level=3), c.PutNetwork(encrypted), *attach(HOST))
+    assert snapshot.tasks[TaskId("db")].host_ports == (HOST,)

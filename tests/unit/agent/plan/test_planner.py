@@ -153,6 +153,20 @@ def test_host_mode_answers_with_own_tasks_only() -> None:
     )
 
 
+@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.SERVING])
+def test_host_port_of_a_replica_is_reachable_only_once_it_serves(phase: Phase) -> None:
+    port = published(9090, PublishMode.HOST)
+    own = assignment(replace(ONE, host_ports=(port,)), services=(service(EndpointMode.VIP, port),))
+    seen = replace(
+        view(), assignment=own, phases={ONE.id: phase}, reading=DecodedRecords(live=LIVE)
+    )
+    made = plan(seen)
+    assert made is not None
+    is_serving = phase is Phase.SERVING
+    assert any(it.backends for it in made.plan.ports) is is_serving
+    assert made.reachable.local == ({"web"} if is_serving else set())
+
+
 def test_published_port_is_skipped_when_a_host_program_uses_it() -> None:
     ports = (("tcp", 8080), ("tcp", 22), ("udp", 8080))
     made = plan(replace(view(), taken={Listener(*port, ip("0.0.0.0")) for port in ports}))
