@@ -489,6 +489,14 @@ async def test_request_that_replaces_the_cluster_object_is_not_undone_during_an_
 
 
 @virtual
+async def test_request_is_committed_before_the_cluster_object_exists() -> None:
+    replica = Replica()
+    propose = Proposer(LocalConsensus(replica), replica).propose
+    await transact_alone(replica, propose, always(certificate("cert")))
+    assert replica.snapshot().files.keys() == {"cert"}
+
+
+@virtual
 async def test_uncontested_request_costs_one_commit() -> None:
     managers = Managers()
     async with committing(managers.replica, managers.writer()) as committer:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -53,6 +54,14 @@ def test_failed_operation_is_a_storage_error(tmp_path: Path, verb: str) -> None:
     (tmp_path / "log").mkdir()
     with pytest.raises(StorageError, match=f"failed to {verb} {tmp_path}/"):
         OPERATIONS[verb](DiskDirectory(tmp_path))
+
+
+def test_failure_without_an_error_number_names_its_cause(tmp_path: Path) -> None:
+    with (
+        patch("os.fsync", side_effect=OSError("disk is gone")),
+        pytest.raises(StorageError, match=r": disk is gone$"),
+    ):
+        DiskDirectory(tmp_path)
 
 
 def test_file_in_place_of_the_directory_is_a_storage_error(tmp_path: Path) -> None:

@@ -403,3 +403,15 @@ def test_log_that_is_truncated_within_its_first_write_raises(disk: SimDirectory)
     disk.create(FILE_NAME).append(data[:1_500_000])
     with pytest.raises(StorageError, match="truncated"):
         Wal(disk, data_key=KEY)
+
+
+def test_write_that_is_torn_in_its_new_zero_fill_is_not_taken_for_a_truncation(
+    disk: SimDirectory,
+) -> None:
+    log = new_log(disk)
+    log.append(b"x" * 300_000, 3, 1)  # exceeds the first zero fill
+    log.sync()
+    data = with_count(disk.read(FILE_NAME), 1)
+    end = len(data.rstrip(b"\0"))
+    disk.create(FILE_NAME).append(data[: end + 8])  # the frame itself may end in zeros
+    assert Wal(disk, data_key=KEY).entries == log.entries

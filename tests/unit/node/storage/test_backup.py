@@ -41,7 +41,7 @@ from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.apply import apply
-from cluster.state.changes import PutCluster, PutNode, PutVolumeBinding
+from cluster.state.changes import DeleteNode, PutCluster, PutNode, PutTask, PutVolumeBinding
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
@@ -261,6 +261,25 @@ def test_restore_stops_only_tasks_that_would_start_with_an_empty_volume(
     data_directory(tmp_path, "present").mkdir(parents=True)
     restored = apply(snapshot, pause_if_volumes_are_missing(snapshot, node, tmp_path), 4)
     assert restored.tasks[task.id].desired_state is expected
+
+
+def test_restore_leaves_a_created_container_startable(tmp_path: Path) -> None:
+    """A container that was shut down like a replica could never begin another run."""
+    node, ready = MADE.node.id, TaskState.READY
+    spec = TaskSpec("db", mounts=(Mount(MountKind.VOLUME, "/data", "data"),))
+    box = Task(TaskId("box"), ServiceId("box"), "box", spec, node=node, desired_state=ready)
+    binding = PutVolumeBinding(VolumeBinding("data", "db", 1, node, "m1"))
+    created = PutTask(replace(box, status=TaskStatus(ready)))
+    snapshot = apply(Snapshot(), [*MADE.changes, binding, created], 3)
+    restored = apply(snapshot, pause_if_volumes_are_missing(snapshot, node, tmp_path), 4)
+    assert restored.tasks == snapshot.tasks
+
+
+def test_restore_pauses_nothing_if_the_manager_was_removed(tmp_path: Path) -> None:
+    node = MADE.node.id
+    binding = PutVolumeBinding(VolumeBinding("data", "db", 1, node, "m1"))
+    snapshot = apply(Snapshot(), [*MADE.changes, binding, DeleteNode(node)], 3)
+    assert not pause_if_volumes_are_missing(snapshot, node, tmp_path)
 
 
 def test_restore_leaves_a_drained_manager_drained(tmp_path: Path) -> None:
