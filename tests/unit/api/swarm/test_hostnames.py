@@ -51,6 +51,15 @@ async def test_conflicting_balancer_lists_are_rejected(api: Caller) -> None:
     assert "service a has hivewire.https.balancers=10.0.0.0/8" in message
 
 
+async def test_hostname_of_another_service_is_rejected_without_http_routing(api: Caller) -> None:
+    await api.post("/services/create", {**web(tls="passthrough"), "Name": "owner"}, 201)
+    taken = "hostname a.test is already in use by service owner"
+    assert taken in await api.refused("POST", "/services/create", 400, web(tls="passthrough"))
+    await api.post("/services/create", web("b.test", tls="passthrough"), 201)
+    path, current = "/services/web/update", await version(api, "/services/web")
+    assert taken in await api.refused("POST", path, 400, web(tls="passthrough"), version=current)
+
+
 async def test_dry_run_rejects_a_missing_tls_secret_too(api: Caller) -> None:
     await api.refused("POST", "/services/create", 400, web(), dryRun="true")
     assert "secret site of label" in await api.refused("POST", "/services/create", 400, web())

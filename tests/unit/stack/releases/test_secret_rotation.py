@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cluster.api.admission import rotation
-from cluster.api.admission.retired_secrets import check_content, retired_by
+from cluster.api.admission.retired_secrets import check_content, retire_by_path, retired_by
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import FileId
 from cluster.model.label_names import STACK_LABEL
@@ -133,6 +133,15 @@ async def test_previous_value_is_refused_while_a_node_has_an_older_level(shop: S
     check_features(changes, snapshot.level)
     with pytest.raises(FailedPreconditionError, match=RETIRED):
         check_content(apply(snapshot, changes, snapshot.index + 1), old)
+
+
+async def test_new_name_changes_no_secret_while_a_node_has_an_older_level(shop: Shop) -> None:
+    # COMPAT(0.5): its managers would drop the digests.
+    (first,) = shop.shell.backend.snapshot().services.values()
+    await shop.deploy(name="renamed")
+    snapshot = shop.shell.backend.snapshot()
+    assert retire_by_path(snapshot, first, 0.0)
+    assert not retire_by_path(replace(snapshot, level=RETIRED_VALUES.level - 1), first, 0.0)
 
 
 async def test_variable_does_not_restore_a_retired_value(
