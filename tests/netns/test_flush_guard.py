@@ -72,6 +72,14 @@ def test_updated_table_equals_table_from_scratch(
     assert not caplog.records
 
 
+def test_rules_are_not_rewritten_for_an_unchanged_state(place: Path, apply: Apply) -> None:
+    apply(PLAIN)
+    before = shell(place, "nft --handle list ruleset")
+    apply(PLAIN)
+
+    assert shell(place, "nft --handle list ruleset") == before
+
+
 @pytest.mark.parametrize("is_dual_stack", [False, True])
 def test_every_packet_is_checked_only_with_ipv6(apply: Apply, *, is_dual_stack: bool) -> None:
     ruleset = apply(desired_state(World(1, is_dual_stack=is_dual_stack).plan(1)))

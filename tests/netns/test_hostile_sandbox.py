@@ -399,6 +399,20 @@ def test_helper_runs_in_a_sandbox_without_its_own_user_namespace(tmp_path: Path)
         netns.delete_namespace(path)
 
 
+def test_helper_runs_nothing_if_it_cannot_join_the_user_namespace(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The kernel refuses `setns` to a process with several threads."""
+    thread = "import _thread, time; _thread.start_new_thread(time.sleep, (60,)); "
+    monkeypatch.setattr(confined_nft, "_PROGRAM", thread + confined_nft._PROGRAM)  # pyright: ignore[reportPrivateUsage]
+    nft = confined_nft.ConfinedNft(LibraryNft())
+    nft.writable = [place]
+    with pytest.raises(OSError, match="exited with 1 "):
+        netns.run_in_namespace(place, lambda: nft.run("add table ip added"))
+
+    assert shell(place, "nft list tables") == ""
+
+
 def test_helper_keeps_no_namespace_open(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     code = f"""
 for descriptor in range(20):

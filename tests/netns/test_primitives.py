@@ -284,6 +284,21 @@ def test_nft_commands_run_with_over_1024_open_files(place: Path) -> None:
         os.fstat(first.fileno())
 
 
+def test_nft_context_is_freed_after_a_rejected_transaction(place: Path) -> None:
+    """The context's socket shows that, but only until its thread ends."""
+    is_open: list[bool] = []
+
+    class WatchedNft(LibraryNft):
+        def run_in_this_thread(self, commands: str, *, is_check: bool) -> None:
+            with pytest.raises(NftError):
+                super().run_in_this_thread(commands, is_check=is_check)
+            is_open.append(Path("/proc/thread-self/fd/3").is_socket())
+
+    netns.run_in_namespace(place, lambda: WatchedNft().run("delete table ip absent"))
+
+    assert is_open == [False]
+
+
 def test_later_nft_commands_load_no_library(place: Path) -> None:
     """Each `CDLL` leaves a class behind until the daemon's next garbage collection."""
     nft = LibraryNft()

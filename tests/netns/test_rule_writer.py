@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import re
+import sys
 from collections.abc import Generator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -151,6 +154,19 @@ def test_sandbox_is_updated_in_place_and_through_nft_only_if_writable(
     assert len(tables.nft.accepted) == is_writable
 
 
+def test_vip_is_rejected_in_place_only_while_it_has_no_backend(tables: Tables) -> None:
+    unserved = (VirtualService(VIP, ()),)
+    tables.set_services(None, ONE)
+    tables.add_canary()
+    rejecting = tables.set_services(ONE, unserved)
+    serving = tables.set_services(unserved, ONE)
+
+    assert f"elements = {{ {VIP} }}" in rejecting
+    assert f"elements = {{ {VIP} }}" not in serving
+    assert "numgen" not in serving
+    assert "canary" in serving
+
+
 def test_large_table_of_a_writable_sandbox_is_split(tables: Tables) -> None:
     tables.nft.writable = [tables.place]
 
@@ -196,3 +212,41 @@ def test_restored_tables_do_not_all_start_an_unchanged_vip_at_one_backend(tables
         shell(tables.place, "nft flush ruleset")
 
     assert len(firsts) > 1
+
+
+def test_new_sandbox_starts_at_the_backend_of_a_removed_one(tables: Tables) -> None:
+    places = {it: sandbox_path(tables.place.parent, it) for it in ("kept", "removed", "new")}
+
+    def first_backend(name: str) -> str:
+        assert not tables.writer.set_services([SetServices(name, None, TWO, is_new=True)])
+        (first,) = re.findall(r"mod 2 map \{ 0 : (\S+),", shell(places[name], "nft list ruleset"))
+        return str(first)
+
+    with ExitStack() as stack:
+        for place in places.values():
+            netns.create_namespace(place)
+            stack.callback(netns.delete_namespace, place)
+        kept = first_backend("kept")
+        freed = first_backend("removed")
+        tables.writer.forget(["removed"])
+
+        assert first_backend("new") == freed != kept
+
+
+def test_memory_of_a_removed_sandbox_is_released(tables: Tables) -> None:
+    services = (*ONE, WIDE)
+    references = sys.getrefcount(services)
+    tables.set_services(None, services)
+    tables.writer.forget(["task"])
+    gc.collect()
+
+    assert sys.getrefcount(services) == references
+
+
+def test_turns_of_a_removed_vip_are_forgotten(tables: Tables) -> None:
+    firsts: list[str] = []
+    for _ in range(5):
+        firsts += FIRST_BACKEND.findall(tables.set_services(None, (WIDE,)))
+        tables.set_services(None, ONE)
+
+    assert "|".join(firsts) not in "|".join(map(str, WIDE.backends * 2))
