@@ -306,6 +306,11 @@ def test_error_is_redacted_according_to_its_reason(error: str, reason: str, expe
     assert visible({"Err": error, "reason": reason}, tree) == {"Err": expected}  # the dashboard
 
 
+@pytest.mark.parametrize("labels", [None, "CANARY"])
+def test_service_labels_are_empty_unless_they_are_an_object(labels: object) -> None:
+    assert visible({"Spec": {"Labels": labels}}, VISIBLE["/services"]) == {"Spec": {"Labels": {}}}
+
+
 def test_every_reason_is_summarized_or_shown_in_full() -> None:
     assert {Reason.NONE, *SUMMARIES, *SCHEDULER_REASONS} == set(Reason)
 

@@ -114,6 +114,12 @@ async def test_each_route_reaches_its_handler_only_as_its_cell_says(
         assert await reaches_handler(backend, route, OVERRIDING) is (expected != "-"), route
 
 
+async def test_parameter_without_a_name_overrides_no_rule(backend: MemoryBackend) -> None:
+    backend.set_membership(MEMBERSHIPS["worker"])
+    request = make_mocked_request("GET", "/?=1")
+    assert not await reaches_handler(backend, ("GET", "/secrets"), request)
+
+
 @pytest.mark.parametrize("state", ROWS)
 async def test_server_applies_the_table_and_reports_the_state(
     outside: Caller, backend: MemoryBackend, state: str

@@ -26,7 +26,13 @@ from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
 from cluster.api.http.request import API_VERSION
 from cluster.api.server import make_app, serve
-from cluster.api.tcp_port import CONNECTIONS_MAX, HANDSHAKE_S, HANDSHAKES_MAX
+from cluster.api.tcp_port import (
+    ACCEPT_PAUSE_S,
+    CONNECTIONS_MAX,
+    HANDSHAKE_S,
+    HANDSHAKES_MAX,
+    TcpPort,
+)
 from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.ca.tls import pinning_context
 from cluster.client.api import Client
@@ -40,10 +46,12 @@ from cluster.model.task import Task
 from cluster.stack.releases.history import list_releases
 from cluster.state.changes import PutCluster, PutNode, PutTask
 from cluster.state.snapshot import Snapshot
+from gossip.connections import AcceptQueue
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.cli.conftest import Shell
 from tests.unit.free_port import free_port
+from tests.unit.virtual_time import virtual
 
 
 class Today(MemoryBackend):
@@ -427,3 +435,28 @@ async def test_stream_outlasts_revocation_checks_and_many_short_connections(
 
     monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 0.01)
     assert b'"last"' in await asyncio.to_thread(follow)
+
+
+@pytest.mark.parametrize(
+    ("host", "family"), [("127.0.0.1", socket.AF_INET), ("::", socket.AF_INET6)]
+)
+async def test_port_holds_its_address_until_it_is_closed(
+    host: str, family: socket.AddressFamily
+) -> None:
+    address = (host, free_port())
+    port = TcpPort(Today(), Mock(), address, ())
+    with closing(port), pytest.raises(OSError, match="Address already in use"):
+        socket.create_server(address, family=family).close()
+    socket.create_server(address, family=family).close()
+
+
+@virtual
+async def test_port_pauses_and_tries_again_when_it_has_no_descriptors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    errors = [OSError(errno.EMFILE, "Too many open files")] * 3
+    monkeypatch.setattr(AcceptQueue, "accept", AsyncMock(side_effect=[*errors, EOFError]))
+    port = TcpPort(Today(), Mock(), ("127.0.0.1", 0), ())
+    with closing(port), pytest.raises(ExceptionGroup):
+        await port.run()
+    assert asyncio.get_running_loop().time() == pytest.approx(len(errors) * ACCEPT_PAUSE_S)
