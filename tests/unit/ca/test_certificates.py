@@ -90,6 +90,11 @@ def test_certificate_from_another_ca_with_same_name_is_rejected() -> None:
         verify_untrusted(certificate(root=new_root_ca(NOW)), ROOT.certificate, NOW)
 
 
+def test_certificate_from_a_ca_with_another_name_is_rejected_with_the_cause() -> None:
+    with pytest.raises(CertificateError, match=r"not signed by this cluster's CA .*[Ii]ssuer"):
+        verify_untrusted(certificate(root=new_root_ca(NOW, "other")), ROOT.certificate, NOW)
+
+
 def test_certificate_signed_by_a_node_is_rejected() -> None:
     node_as_root = RootCa(certificate(), REQUEST.key)
     with pytest.raises(CertificateError):

@@ -138,6 +138,12 @@ def test_host_network_must_not_overlap_a_gateway_subnet() -> None:
             join_with("10.0.0.0/8", taken)
 
 
+def test_member_without_an_index_has_no_gateway_subnet_to_overlap() -> None:
+    member = Node(NodeId("member"), NodeSpec(role=Role.WORKER), NodeDescription("member"))
+    description = NodeDescription("new", networks=("100.64.0.0/24",))
+    check_networks("100.64.0.0/12", Node(NodeId("new"), member.spec, description, 2), [member])
+
+
 def test_rootless_node_requires_an_encrypted_ingress_network() -> None:
     def with_ingress(options: dict[str, str]) -> Snapshot:
         network = Network(NetworkId("i"), NetworkSpec("ingress", options=options, ingress=True))

@@ -190,6 +190,11 @@ def test_node_receives_its_allocations_and_only_the_public_key() -> None:
         assert KEY.secret not in encode(message)
 
 
+def test_node_receives_no_allocations_without_the_clusters_key() -> None:
+    assignment = assignment_of(view_of(allocating([task(1)], cluster=None)), N1, Issuer())
+    assert (list(assignment.tasks), assignment.allocations) == (["t1"], {})
+
+
 @pytest.mark.parametrize(
     ("ended", "more"),
     [(TaskStatus(TaskState.FAILED), {}), (TaskStatus(TaskState.RUNNING), {"services": {}})],

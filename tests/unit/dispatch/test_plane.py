@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
-from dataclasses import replace
+from contextlib import AsyncExitStack, closing, nullcontext
+from dataclasses import fields, replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from socket import socketpair
+from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from aiohttp import WSMsgType
+from aiohttp import WSMsgType, web
 from aiohttp.test_utils import make_mocked_request
 
 from cluster.aio import request_shares
@@ -32,13 +35,23 @@ from cluster.control.standalone.guests import decide
 from cluster.control.volumes.removal import VolumeRemoval
 from cluster.dispatch.channel import CloseCode
 from cluster.dispatch.connections import WORKER_CONNECTIONS_MAX, PortLimits
-from cluster.dispatch.handlers import remote_address
+from cluster.dispatch.handlers import Handlers, remote_address
 from cluster.dispatch.http_client import call, http_session
 from cluster.dispatch.join import join
 from cluster.dispatch.messages import Challenge
-from cluster.dispatch.requests import CA_PATH, JOIN_PATH, SESSION_PATH, original_of
+from cluster.dispatch.requests import (
+    API_PATH,
+    CA_PATH,
+    JOIN_PATH,
+    RENEW_PATH,
+    SESSION_PATH,
+    RenewRequest,
+    encode_body,
+    original_of,
+)
 from cluster.dispatch.sessions import write_budget
 from cluster.dispatch.sessions.server import SessionServer
+from cluster.dispatch.splice import splice
 from cluster.model.container import ENGINE_SOCKETS, Mount, MountKind
 from cluster.model.errors import (
     ClusterError,
@@ -53,6 +66,7 @@ from cluster.model.local_image import ImageCopies
 from cluster.model.node import NodeState, Role
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, PortRequest
+from cluster.model.syntax.host_port import split_host_port
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import (
@@ -475,8 +489,9 @@ async def test_container_limit_holds_for_concurrent_requests(
         assert len(world.snapshot().tasks) == 1
 
 
+@pytest.mark.parametrize("is_new", [False, True])
 async def test_start_is_charged_for_the_ports_that_it_allocates(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: World, monkeypatch: pytest.MonkeyPatch, *, is_new: bool
 ) -> None:
     monkeypatch.setattr(write_budget.WriteBudget, "spend", spend := AsyncMock())
     manager, worker = Manager(world), world.certify(Role.WORKER)
@@ -485,7 +500,9 @@ async def test_start_is_charged_for_the_ports_that_it_allocates(
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
         await peers.change_container([manager.at], creation)
-        await peers.change_container([manager.at], RunContainer(creation.id, 9))
+        start = StartContainer(creation.id) if is_new else RunContainer(creation.id, 9)
+        with pytest.raises(UnavailableError) if is_new else nullcontext():  # charged even so
+            await peers.change_container([manager.at], start)
     created, started = (call.args[1] for call in spend.await_args_list)
     assert started >= created
 
@@ -680,3 +697,73 @@ async def test_node_without_a_session_cannot_be_reached_through_the_manager(worl
     async with running(Manager(world)) as manager, manager.certified.peers() as peers:
         with pytest.raises(NotFoundError, match="no session with node other"):
             await peers.connect_through(manager.at, NodeId("other"))
+
+
+async def test_node_with_a_session_is_reached_through_the_manager(world: World) -> None:
+    async def serve_api(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(b"response")
+
+    manager, worker, path = Manager(world), world.certify(Role.WORKER), world.state / "s"
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(await asyncio.start_unix_server(serve_api, path))
+        await stack.enter_async_context(running(manager))
+        await world.add_node(worker, Role.WORKER)
+        _, agent = await stack.enter_async_context(session_of(worker, [manager.at]))
+        await wait_until(lambda: agent.assignments)
+        caller = await stack.enter_async_context(manager.certified.peers())
+        called = await stack.enter_async_context(worker.peers())
+        ours, theirs = map(stack.enter_context, socketpair())
+        ours.setblocking(False)
+        theirs.setblocking(False)
+        async with asyncio.timeout(5), asyncio.TaskGroup() as group:
+            connecting = group.create_task(caller.connect_through(manager.at, worker.node))
+            await wait_until(lambda: agent.tickets)
+            group.create_task(called.dial_back(manager.at, agent.tickets[0], path))
+            group.create_task(splice(await connecting, theirs, is_client=True))
+            assert await asyncio.get_running_loop().sock_recv(ours, 100) == b"response"
+            ours.close()
+
+
+async def test_connection_stays_usable_after_a_read_and_after_an_invalid_request(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "cluster.dispatch.handlers")
+    manager, worker = Manager(world), world.certify(Role.WORKER)
+    spec = TaskSpec("host", mounts=(Mount(MountKind.BIND, "/s", ENGINE_SOCKETS[0]),))
+    async with running(manager), asyncio.timeout(5):
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(PutTask(Task(T1, ServiceId("s"), "proxy", spec, node=worker.node)))
+        reader, writer = await asyncio.open_connection(
+            *split_host_port(manager.address),
+            ssl=worker.contexts().http,
+            server_hostname=manager.node,
+        )
+
+        async def status(request: str, body: bytes = b"") -> int:
+            head = f"{request} HTTP/1.1\r\nHost: m\r\nContent-Length: {len(body)}\r\n\r\n"
+            writer.write(head.encode() + body)
+            await reader.readuntil(b"HTTP/1.1 ")
+            return int(await reader.readexactly(3))
+
+        with closing(writer):
+            assert await status(f"GET {API_PATH}/services") == 404
+            assert await status(f"POST {JOIN_PATH}", b"junk") == 400
+            assert await status(f"POST {RENEW_PATH}", encode_body(RenewRequest(b"junk"))) == 400
+            assert await status(f"GET {CA_PATH}") == 200
+    assert f"request rejected: path={JOIN_PATH} address=127.0.0.1" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "transport", [None, Mock(is_closing=lambda: True)], ids=["gone", "closing"]
+)
+async def test_closed_connection_is_not_blamed_on_a_missing_certificate(transport: object) -> None:
+    parts: dict[str, Any] = {it.name: Mock() for it in fields(Handlers)}
+    parts["api"] = web.Application()
+    request = make_mocked_request("GET", SESSION_PATH, protocol=(protocol := Mock()))
+    protocol.transport = transport
+    route = await Handlers(**parts).application().router.resolve(request)
+    with pytest.raises(UnavailableError, match="the client has closed the connection"):
+        await route.handler(request)
+    if transport is None:
+        assert remote_address(request) == ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import ssl
 from collections.abc import AsyncGenerator
 from contextlib import suppress
@@ -564,3 +565,14 @@ async def test_member_follows_an_unknown_manager_only_if_its_certificate_is_newe
     assert await find(known=(manager.node,), known_at=now + 60) == manager.at
     with pytest.raises(UnavailableError, match=r"127\.0\.0\.1:1: \[Errno .* demoted or removed"):
         await find(known=(), known_at=now + 60)
+
+
+async def test_search_for_a_manager_reports_a_timeout_if_the_server_is_silent(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.dispatch.join.HANDSHAKE_TIMEOUT_S", 0.01)
+    ca, cluster = world.cluster.ca_certificate, world.cluster.id
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        with pytest.raises(UnavailableError, match=f"{address}: timed out"):
+            await find_manager([address], ca, cluster, known=(), known_at=0.0)
