@@ -123,7 +123,7 @@ def test_scale_down_deletes_a_failure_with_volumes_and_leaves_a_gap() -> None:
         world.handle(f"at {at}\nservice web delay=0 volumes=data {options}\nrun")
         (web,) = world.snapshot.services.values()
         web = replace(web, meta=replace(web.meta, created_at=start))
-        assert "failed" not in world.handle("tasks")
+        assert "FAILED" not in world.handle("tasks")
         assert complete_since(world.snapshot, web) == start + expected
 
 

@@ -6,10 +6,12 @@ from random import Random
 
 import pytest
 
+from cluster.control.batch import decide_all
 from cluster.control.slots import is_live
 from cluster.model.task import TaskState
 from cluster.state.volumes import all_bindings, may_be_running
 from tests.support.seeds import seeds
+from tests.unit.control.placements import serving
 from tests.unit.control.world import World
 
 APP = "service app volumes=data"
@@ -91,6 +93,55 @@ def test_replica_resumes_while_its_job_waits_for_a_failed_node(world: World, fau
         pass
     running = [it for it in world.tasks() if may_be_running(it) and is_live(it)]
     assert [(it.service_name, it.node) for it in running] == [("app", "a")]
+
+
+def test_replica_resumes_while_its_job_waits_for_a_removed_node(world: World) -> None:
+    world.handle(f"{APP} replicas=2")
+    assignment = decide_all(world.snapshot, world.now, world.rng)
+    world.handle("remove b")
+    world.apply(assignment)
+    world.handle(f"{JOB} volumes=data\norchestrate\nreport app.1#1 shutdown\norchestrate\nallocate")
+    assert "assign app.1#2 a" in world.handle("schedule")
+
+
+@pytest.mark.parametrize("steps", range(3))
+def test_job_runs_before_an_update_once_the_disk_no_longer_hangs(world: World, steps: int) -> None:
+    world.handle(f"node a hung=/data\n{APP} image=v2")
+    for _ in range(steps):
+        world.step()
+    world.handle(f"{JOB} volumes=data")
+    while world.step(is_delayed=lambda _: True):
+        pass
+    world.handle("node a\nrun")
+    assert [it.service_name for it in world.tasks() if may_be_running(it)] == ["job"]
+
+
+def test_job_names_the_stopping_task_that_it_waits_for(world: World) -> None:
+    (parent,) = world.tasks()
+    output = world.handle(f"{JOB} volumes=data\ndecide")
+    reason = f"waiting for node a to confirm that task {parent.id} has stopped"
+    assert f"status job.1#1 PENDING (no suitable node (volume data is on node a; {reason}" in output
+
+
+def test_job_waits_for_a_standby_that_may_yet_start(world: World) -> None:
+    world.handle(f"{APP} restart=none\nrun\n{APP} restart=none image=v2\ndecide")
+    world.handle(f"{JOB} volumes=data\ndecide")
+    assert world.handle("report app.1#2 failed") == ""
+    assert "assign job" not in world.handle("schedule")
+
+
+def test_parent_of_a_finished_job_waits_for_a_removed_writer(world: World) -> None:
+    world.handle(f"{JOB} volumes=data\nrun\nreport job.1#1 complete\n{APP} replicas=0\nrun")
+    world.handle("service old volumes=data\nrun\ndelete service old")
+    assert "waiting for node a" in world.handle(f"{APP}\ndecide")
+    assert writers(world, "run") == ["app@a"]
+
+
+def test_parent_resumes_while_an_unrelated_service_is_being_removed(world: World) -> None:
+    world.handle(f"service web\nrun\ndelete service web\n{JOB} volumes=data cpus=99")
+    while world.step(is_delayed=lambda it: it.service == "web"):
+        pass
+    assert serving(world, "app") == "a"
 
 
 def test_job_does_not_wait_for_a_canceled_standby(world: World) -> None:

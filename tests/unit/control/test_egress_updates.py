@@ -29,3 +29,9 @@ def test_task_with_socketcall_is_replaced_only_for_a_policy(label: str, is_kept:
 def test_job_does_not_run_again_for_a_policy() -> None:
     job = "service migrate mode=replicated-job"
     assert len(world_after(f"{job} {SOCKETCALL}", f"{job} {EGRESS}").tasks()) == 1
+
+
+def test_completed_job_does_not_run_again_for_a_policy() -> None:
+    job = "service migrate mode=replicated-job"
+    world = world_after(f"{job} {SOCKETCALL}", "report migrate.1#1 complete", f"{job} {EGRESS}")
+    assert len(world.tasks()) == 1

@@ -93,12 +93,13 @@ def test_nothing_is_recorded_until_the_last_node_is_upgraded(world: World) -> No
     assert hostnames(world, "run", f"{DB} image=v3") == latest
 
 
+@pytest.mark.parametrize(("mode", "replica"), [("replicated", "db.1"), ("global", "db.a")])
 def test_pending_task_gets_the_hostname_of_the_task_that_ended_before_the_upgrade(
-    world: World,
+    world: World, mode: str, replica: str
 ) -> None:
     set_level(world, PREVIOUS_LEVEL)
-    before = hostnames(world, DB)
-    world.handle("report db.1#1 failed\norchestrate\nat 60\norchestrate\nallocate")
+    before = hostnames(world, f"{DB} mode={mode}")
+    world.handle(f"report {replica}#1 failed\norchestrate\nat 60\norchestrate\nallocate")
     set_level(world, LEVEL)
     world.apply(assign.decide(world.snapshot, world.now))
     assert hostnames(world) == before

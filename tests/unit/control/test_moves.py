@@ -36,6 +36,20 @@ def test_move_follows_order_and_parallelism(cause: str, parallelism: int, order:
     assert all(it.update_status is None for it in world.snapshot.services.values())
 
 
+def test_replica_that_is_not_restarted_delays_no_move() -> None:
+    world = on_node_a("service web replicas=2 restart=none")
+    world.handle(f"report web.1#1 failed\n{DRAIN}\nrun")
+    assert serving(world) == "b"
+
+
+def test_move_does_not_overtake_the_monitoring_of_an_update() -> None:
+    world = on_node_a("service web replicas=2")
+    world.handle(f"service web replicas=2 image=v2\n{DRAIN}\nrun")
+    assert serving(world) == "ba"
+    world.handle("at 10\nrun")
+    assert serving(world) == "bb"
+
+
 def test_move_waits_for_the_update_delay() -> None:
     world = on_node_a("service web replicas=2 update=delay:20")
     assert world.handle(f"{DRAIN}\nrun\nwakeup") == "20.0"

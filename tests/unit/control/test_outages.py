@@ -8,6 +8,7 @@ import pytest
 
 from cluster.api.engine.event_diff import events_between
 from cluster.control import outages
+from cluster.control.batch import decide_all
 from cluster.control.incremental import changed_services
 from cluster.control.problem_rules.observations import Observations
 from cluster.control.problems import find_problems
@@ -49,6 +50,7 @@ def outage_of(world: World) -> Outage | None:
         (STOPPING + "service web image=y replicas=0\ndecide", ""),
         ("node a\nservice web\ndecide", "replica-slow"),
         (WEB + "service web replicas=0\nrun\nservice web\ndecide", "replica-slow"),
+        (WEB + "service web replicas=0\ndecide\nservice web\ndecide", "service-down"),
         (WEB + "report web.1#1 failed\ndecide", "replica-failed"),
         ("node a\nservice web mode=global\nrun\nnode a availability=drain\nrun", ""),
         ("node a\nservice web restart=none\nrun\nreport web.1#1 complete\ndecide", ""),
@@ -56,6 +58,18 @@ def outage_of(world: World) -> Outage | None:
 )
 def test_outage_yields_its_problem(script: str, expected: str) -> None:
     assert kinds(world_of(script)) == expected
+
+
+def test_global_service_has_no_outage_once_its_only_node_is_down() -> None:
+    world = world_of("node a\nservice agent mode=global\nrun\nnode a state=down\nrun")
+    assert outage_of(world) is None
+
+
+def test_reader_has_an_outage_once_its_volume_is_on_another_node() -> None:
+    world = world_of("node a\nservice web volumes=data:ro\nrun\nnode b")
+    world.handle("service db volumes=data constraints=node.id==b")
+    world.apply(decide_all(world.snapshot, world.now, world.rng))
+    assert world.snapshot.services[ServiceId("web")].outage is not None
 
 
 @pytest.mark.parametrize(("closed", "is_down"), [("80/tcp", True), ("any port", False)])

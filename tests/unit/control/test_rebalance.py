@@ -53,3 +53,10 @@ def test_blocked_rebalance_is_abandoned_without_stopping_a_task() -> None:
     assert world.handle("node b availability=pause\nrun\nwakeup") == "300.0"
     world.handle("at 300\nrun\nnode b\nrun")
     assert serving(world) == "aa"
+
+
+def test_rebalance_does_not_shorten_the_restart_delay() -> None:
+    world = on_node_a("service web replicas=2 update=parallelism:0")
+    rebalance(world)
+    world.handle("report web.1#1 failed\nreport web.2#1 failed\nrun")
+    assert serving(world) == ""

@@ -125,6 +125,21 @@ def test_rejected_standby_is_retried_only_after_a_delay() -> None:
     assert states(world) == ["v1 RUNNING/RUNNING"]
 
 
+def test_restart_policy_decides_about_a_retry_once_the_failure_was_tolerated() -> None:
+    world = updating("restart=none update=action:continue")
+    world.handle("report s.1#2 rejected\ndecide\nat 10\ndecide")
+    assert states(world) == ["v1 RUNNING/RUNNING"]
+
+
+def test_failed_move_is_retried_after_a_delay_regardless_of_the_restart_policy() -> None:
+    world = World()
+    world.handle("cluster\nnode a\nservice s restart=none\nrun\nnode b\nnode a availability=drain")
+    world.handle("decide\nreport s.1#2 rejected\ndecide")
+    assert states(world) == ["x RUNNING/RUNNING"]
+    world.handle("at 10\ndecide")
+    assert states(world) == ["x RUNNING/RUNNING", "x ASSIGNED/READY"]
+
+
 def moving() -> World:
     """Return a cluster in which a task on node a has a prepared standby on node b."""
     world = World()
@@ -147,6 +162,27 @@ def test_standby_is_replaced_if_its_node_is_gone_once_the_old_task_has_stopped(
     world = moving()
     world.handle(f"decide\n{trouble}\nreport s.1#1 shutdown\ndecide")
     assert [it.node for it in world.tasks() if is_live(it)] == ["c"]
+
+
+def test_standby_is_not_moved_while_the_old_task_stops() -> None:
+    world = moving()
+    world.handle("decide\nnode b availability=drain\ndecide\nat 999\ndecide")
+    assert states(world) == ["x RUNNING/SHUTDOWN", "x READY/READY"]
+
+
+def test_standby_that_fails_after_the_old_task_has_stopped_gets_the_restart_delay() -> None:
+    world = updating("update=action:continue")
+    world.handle("report s.1#2 ready\ndecide\nreport s.1#1 shutdown\nreport s.1#2 failed\ndecide")
+    assert states(world) == []
+    world.handle("at 10\nrun")
+    assert states(world) == ["v2 RUNNING/RUNNING"]
+
+
+def test_start_first_does_not_overlap_with_a_task_that_is_stopping() -> None:
+    world, service = World(), "service s mode=global update=order:start-first"
+    world.handle(f"{ONE_NODE}\n{service}\nrun\nnode a availability=drain\ndecide\nnode a")
+    world.handle(f"{service} image=v2\ndecide")
+    assert states(world) == ["x RUNNING/SHUTDOWN"]
 
 
 def test_old_task_stops_if_it_becomes_at_most_one_during_a_start_first_update() -> None:

@@ -105,6 +105,13 @@ def test_reader_moves_to_the_volume_when_created_before_its_owner(world: World) 
     assert run(world, "run") == {"db.1": "b", "backup.1": "b"}
 
 
+def test_reader_without_restarts_is_stopped_if_its_volume_is_elsewhere(world: World) -> None:
+    run(world, "service backup volumes=data:ro restart=none")
+    world.handle(f"{DB} constraints=node.id==b")
+    world.apply(decide_all(world.snapshot, world.now, world.rng))
+    assert run(world, "run") == {"db.1": "b"}
+
+
 @pytest.mark.parametrize("separator", ["\n", "\nrun\n"])
 def test_new_volume_is_placed_with_its_bound_reader(world: World, separator: str) -> None:
     commands = f"service backup volumes=data:ro,dumps{separator}{DB}"
@@ -180,6 +187,14 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
     old = run(world, f"service db volumes={volume} replicas=2", PREFER_B)
     new = run(world, "delete service db", f"service pg volumes={volume} replicas={replicas}")
     assert list(new.values()) == list(old.values())[:replicas]
+
+
+def test_renamed_replica_waits_for_its_own_volume_if_the_name_has_the_node(world: World) -> None:
+    options = "volumes=d{{.Node.ID}} replicas=2"
+    run(world, f"service db {options}", "delete service db", "node a state=down")
+    nodes = run(world, f"service pg {options}")
+    assert "on node a, which is down" in str(nodes["pg.1"])
+    assert nodes["pg.2"] == "b"
 
 
 @pytest.mark.parametrize("replicas", [(1, 2), (2,), (2, 1, 2)])

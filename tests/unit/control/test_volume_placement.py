@@ -6,10 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from cluster.model.ids import NodeId, TaskId
+from cluster.control.batch import decide_all
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import TaskState
 from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutTask, ReleaseVolume
+from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutNode, PutTask, ReleaseVolume
 from cluster.state.volumes import bindings_of
 from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
@@ -17,6 +18,7 @@ from tests.unit.control.world import World
 A, B = NodeId("a"), NodeId("b")
 MOVE = VolumeMove("move", ("data",), A, B, "b")
 ALONE = "label.hivewire.at-most-one=true"
+OVERLAPPING = "label.hivewire.at-most-one=false"
 SHARED = "label.hivewire.shared-volumes=true"
 UNBOUND = "label.hivewire.node-bound=false"
 ON_A, ON_B, ON_C = (f"constraints=node.id=={it}" for it in "abc")
@@ -92,6 +94,33 @@ PLACEMENTS = {
         ["service backup volumes=logs:ro", DB],
         {"backup.1": "a", "db.1": "b"},
     ),
+    "readers that follow no volume attract no writer": (
+        [f"{BACKUP} replicas=2 {ON_A}", DB],
+        {"db.1": "b"},
+    ),
+    "unbound writer attracts no writer": (
+        [f"{PG},logs:ro {UNBOUND}", DB],
+        {"pg.1": "a", "db.1": "b"},
+    ),
+    "reader attracts only the first of two new replicas": (
+        [BACKUP, f"{DB} replicas=2 {OVERLAPPING}"],
+        {"db.1": "a", "db.2": "b"},
+    ),
+    "reader attracts no added replica": (
+        [BACKUP, f"{DB} {OVERLAPPING}", f"{DB} replicas=2 {OVERLAPPING}"],
+        {"db.1": "a", "db.2": "b"},
+    ),
+    "replica inherits a copy that its global predecessor has used": (
+        [
+            DB,
+            "delete service db",
+            f"{PG} mode=global",
+            "delete service pg",
+            LOAD_A,
+            f"{PG} replicas=2",
+        ],
+        {"pg.1": "a", "pg.2": "b"},
+    ),
     "writer stays with its files when it becomes bound": (
         [DB, f"{PG} {UNBOUND}", PG, f"{PG} replicas=0", LOAD_B, PG],
         {"db.1": "a", "pg.1": "b"},
@@ -136,13 +165,52 @@ def test_released_copies_neither_attract_nor_repel_a_replica(world: World, name:
     assert nodes == {f"{name}.1": "b", f"{name}.2": "a"}
 
 
-@pytest.mark.parametrize(("label", "node"), [("", "a"), ("label.hivewire.at-most-one=false", "b")])
+@pytest.mark.parametrize(("label", "node"), [("", "a"), (OVERLAPPING, "b")])
 def test_replica_prefers_a_busy_node_to_the_copy_of_another_unless_they_may_overlap(
     world: World, label: str, node: str
 ) -> None:
     run(world, f"{DB} replicas=2", f"{DB} replicas=0", LOAD_A)
     world.apply([ReleaseVolume("data", A)])
     assert run(world, f"{DB} {label}") == {"db.1": node}
+
+
+def test_replica_inherits_its_copy_after_a_sibling_has_started_empty(world: World) -> None:
+    run(world, f"{DB} replicas=2", "delete service db", "node c", LOAD_B)
+    world.apply([ReleaseVolume("data", A)])
+    assert run(world, f"{PG} replicas=2") == {"pg.1": "a", "pg.2": "b"}
+
+
+def test_replica_inherits_a_copy_where_a_sibling_has_released_its_own(world: World) -> None:
+    run(world, f"{PG} replicas=2", f"{PG} replicas=0")
+    world.apply([ReleaseVolume("data", A), ReleaseVolume("data", B)])
+    run(world, f"{DB} {ON_B}", "delete service db", LOAD_B)
+    assert run(world, f"{PG} replicas=2") == {"pg.1": "b", "pg.2": "a"}
+
+
+def test_replica_may_use_the_node_of_a_copy_that_no_sibling_inherits(world: World) -> None:
+    run(world, "node c", f"{DB} replicas=3", "delete service db", "remove a")
+    world.apply([ReleaseVolume("data", A)])
+    assert run(world, f"{PG} replicas=2 {ALONE}") == {"pg.1": "c", "pg.2": "b"}
+
+
+def test_single_replica_joins_another_service_where_its_removed_sibling_ran(world: World) -> None:
+    assert run(world, DB, f"{PG} replicas=2") == {"db.1": "a", "pg.1": "b", "pg.2": "a"}
+    run(world, f"{PG} replicas=0", LOAD_A)
+    world.apply([ReleaseVolume("data", B)])
+    assert run(world, PG)["pg.1"] == "a"
+
+
+def test_unchanged_binding_is_not_committed_again(world: World) -> None:
+    run(world, DB, f"{DB} replicas=0")
+    output = world.handle(f"{DB}\ndecide")
+    assert "assign db.1#2 a" in output
+    assert "PutVolumeBinding" not in output
+
+
+def test_standby_is_assigned_after_its_predecessor_has_failed(world: World) -> None:
+    run(world, DB)
+    world.handle(f"{DB} image=v2\norchestrate\nallocate\nreport db.1#1 failed")
+    assert "assign db.1#2 a" in world.handle("schedule")
 
 
 def test_binding_holds_before_it_is_recorded(world: World) -> None:
@@ -172,6 +240,27 @@ def test_pending_reader_names_the_state_of_its_volumes_node(
 ) -> None:
     nodes = run(world, DB, f"{DB} replicas=0", f"node a {options}", BACKUP)
     assert f"volume data is on node a, {reason}" in str(nodes["backup.1"])
+
+
+def test_pending_global_task_reports_no_volume_as_its_reason(world: World) -> None:
+    nodes = run(world, f"{DB} mode=global cpus=99")
+    assert nodes["db.a"] == "no suitable node (insufficient resources on 1 node)"
+
+
+def test_waiting_task_names_the_node_by_its_hostname(world: World) -> None:
+    run(world, f"service db {ALONE}", "node a state=down")
+    node = world.snapshot.nodes[A]
+    world.apply([PutNode(replace(node, description=replace(node.description, hostname="alpha")))])
+    assert "waiting for node alpha to confirm" in str(run(world, "run")["db.1"])
+
+
+def test_waiting_task_names_a_removed_node_by_its_id(world: World) -> None:
+    world.handle(f"service old name=db {ALONE}")
+    assignment = decide_all(world.snapshot, world.now, world.rng)
+    world.handle("remove a")
+    world.apply(assignment)
+    world.handle(f"delete service old\nservice new name=db {ALONE}\norchestrate\nallocate")
+    assert "waiting for node a to confirm" in world.handle("schedule")
 
 
 def test_replica_is_not_assigned_to_its_drained_node_while_that_is_down(world: World) -> None:
@@ -207,6 +296,12 @@ def test_pending_task_of_a_removed_service_is_not_sent_away_from_its_volume(worl
     run(world, DB, f"{DB} replicas=0", LOAD_A)
     world.handle(f"{PG}\norchestrate\nallocate\ndelete service pg\ndelete service db\nschedule")
     assert [it.node for it in world.tasks() if it.service == "pg"] == [A]
+
+
+def test_pending_task_of_a_removed_service_waits_for_a_removed_writer(world: World) -> None:
+    run(world, DB)
+    world.handle(f"{PG}\norchestrate\nallocate\ndelete service pg\ndelete service db")
+    assert "waiting for node a" in world.handle("schedule")
 
 
 def test_replica_that_becomes_bound_during_a_drain_stays_with_its_files(world: World) -> None:
@@ -259,3 +354,11 @@ def test_container_binds_no_volume_and_follows_no_binding(world: World) -> None:
     assert run_container(world, B, "data").status.state is TaskState.RUNNING
     run(world, "run")
     assert [it.owner for it in bindings_of(world.snapshot, "data")] == ["db.1"]
+
+
+def test_task_of_a_removed_service_does_not_bind_its_replica_later(world: World) -> None:
+    run(world, DB)
+    world.handle("delete service db")
+    world.apply([ReleaseVolume("data", A)])
+    world.apply(decide_all(world.snapshot, world.now, world.rng, [ServiceId("db")]))
+    assert not bindings_of(world.snapshot, "data")

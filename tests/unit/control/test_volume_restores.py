@@ -100,6 +100,13 @@ def test_service_that_is_deployed_later_starts_on_the_restored_volume(
     assert "c" not in nodes.values()
 
 
+def test_only_the_first_replica_waits_for_the_node_of_a_restored_volume(world: World) -> None:
+    restore(world, "c", *STEPS)
+    nodes = run(world, "node c state=down", f"{DB} replicas=2")
+    assert "volume data is on node c" in str(nodes["db.1"])
+    assert nodes["db.2"] == "a"
+
+
 def test_each_slot_finds_its_restored_volume_with_a_templated_name(world: World) -> None:
     restore(world, "c", *STEPS, volume="data-1")
     restore(world, "a", *STEPS, volume="data-2")

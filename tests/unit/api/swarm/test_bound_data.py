@@ -359,6 +359,12 @@ def test_one_restored_volume_does_not_replace_those_of_two_replicas() -> None:
     assert [it.split()[-1] for it in commands] == ["db=0", "copy1", "copy2"]
 
 
+def test_one_restored_volume_does_not_replace_that_of_two_replicas_on_one_node() -> None:
+    world = running(service(DATA, replicas=2), service(DATA, replicas=0))
+    restore(world, "new")
+    assert "would not be mounted" in refusal(world, service(NEW, replicas=2))
+
+
 def test_services_that_share_a_volume_switch_to_its_copy_one_by_one() -> None:
     labels = {SHARED_VOLUMES_LABEL: "true"}
     world = running(service(DATA, labels=labels, replicas=2), service(DATA, name="worker"))
@@ -452,6 +458,9 @@ MAY_HAVE_WRITTEN = {
         "service db\nrun\nservice db volumes=data label.hivewire.at-most-one=false\ndecide"
     ),
     "old task has failed": f"{ADDED_VOLUME}\nreport db.1#1 failed",
+    "new task has started by itself": (
+        f"{ADDED_VOLUME}\nreport db.1#1 failed\nreport db.1#2 running"
+    ),
     "old task is stopping": f"{ADDED_VOLUME}\nreport db.1#2 ready\ndecide",
     "only another replica runs its old task": (
         "service db replicas=2\nrun\nservice db replicas=2 volumes=data\ndecide\n"
