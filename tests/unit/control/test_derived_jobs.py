@@ -8,7 +8,7 @@ import pytest
 
 from cluster.control.batch import decide_all
 from cluster.control.slots import is_live
-from cluster.model.task import TaskState
+from cluster.model.task import TaskState, restart_count
 from cluster.state.volumes import all_bindings, may_be_running
 from tests.support.seeds import seeds
 from tests.unit.control.placements import serving
@@ -156,6 +156,12 @@ def test_parent_resumes_if_no_node_fits_its_job(world: World) -> None:
     assert writers(world, f"{JOB} volumes=data cpus=99") == ["app@a"]
     (job,) = (it for it in world.tasks() if it.service_name == "job")
     assert "app.1 on node a is using the volume, and is not being stopped" in job.status.error
+
+
+def test_parent_resumes_without_a_restart_if_it_fails_while_it_stops(world: World) -> None:
+    world.handle(f"{JOB} volumes=data\ndecide\nreport app.1#1 failed\nrun")
+    assert writers(world, "report job.1#1 complete") == ["app@a"]
+    assert [restart_count(it) for it in world.tasks() if is_live(it)] == [0]
 
 
 def test_reading_job_runs_beside_its_parent(world: World) -> None:

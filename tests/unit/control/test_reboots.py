@@ -234,3 +234,13 @@ def test_update_that_begins_while_a_bound_node_is_away_is_still_monitored(
     cluster.apply([ReportStatus(new.id, new.node, TaskStatus(TaskState.REJECTED, cluster.now))])
     cluster.run()
     assert [it.spec.image for it in cluster.on("a")] == ["x"]
+
+
+def test_single_replica_returns_to_its_node_after_a_reboot() -> None:
+    cluster = Cluster("", nodes="a")
+    cluster.handle("service other replicas=3\nrun\nnode b")
+    (task,) = (it for it in cluster.tasks() if it.service == "web")
+    status = TaskStatus(TaskState.SHUTDOWN, cluster.now, NODE_SHUT_DOWN)
+    cluster.apply([ReportStatus(task.id, task.node, status)])
+    cluster.run()
+    assert cluster.placement() == "aaaa"

@@ -12,7 +12,7 @@ from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.snapshot_view import view_of
 from cluster.endpoint_records.issue import Issuer
 from cluster.model.ids import NodeId
-from cluster.model.task import Task, TaskState, TaskStatus, restart_count
+from cluster.model.task import NODE_RESTARTED, Task, TaskState, TaskStatus, restart_count
 from cluster.state.changes import ReportStatus
 from tests.unit.control.world import World
 
@@ -125,3 +125,27 @@ def test_replacement_after_a_node_failure_is_a_restart(world: World) -> None:
     assert restart_count(newest(world)) == 0
     world.handle(f"{WEB} label.hivewire.replacement-delay=0s\nnode a state=down\nrun")
     assert (newest(world).node != "a", restart_count(newest(world))) == (True, 1)
+
+
+def test_replacement_of_a_task_that_never_served_is_no_restart() -> None:
+    world = World()
+    world.handle(f"cluster\nnode a\n{WEB} label.hivewire.replacement-delay=0s\ndecide")
+    world.handle("node b\nnode a state=down\nrun")
+    assert (newest(world).node, restart_count(newest(world))) == ("b", 0)
+
+
+def test_replacement_after_a_reboot_is_a_restart(world: World) -> None:
+    task, status = newest(world), TaskStatus(TaskState.SHUTDOWN, world.now, NODE_RESTARTED)
+    world.apply([ReportStatus(task.id, task.node, status)])
+    world.run()
+    assert restart_count(newest(world)) == 1
+
+
+@pytest.mark.parametrize(("state", "restarts"), [(TaskState.FAILED, 1), (TaskState.COMPLETE, 0)])
+def test_next_task_of_a_job_is_a_restart_only_after_a_failure(
+    state: TaskState, restarts: int
+) -> None:
+    world = World()
+    world.handle(f"cluster\nnode a\n{WEB} mode=replicated-job\nrun")
+    end(world, state)
+    assert restart_count(newest(world)) == restarts

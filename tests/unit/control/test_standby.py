@@ -7,8 +7,10 @@ from dataclasses import replace
 import pytest
 
 from cluster.control.slots import is_live
+from cluster.model.ids import NodeId
 from cluster.model.task import TaskState, is_ended
-from cluster.state.changes import PutService
+from cluster.model.volume import VolumeBinding
+from cluster.state.changes import PutService, PutVolumeBinding
 from tests.unit.control.world import World
 
 ONE_NODE = "cluster\nnode a offers=gpu:g0,seat:2\nnetwork full subnet=10.9.0.0/30"
@@ -164,6 +166,55 @@ def test_standby_is_replaced_if_its_node_is_gone_once_the_old_task_has_stopped(
     assert [it.node for it in world.tasks() if is_live(it)] == ["c"]
 
 
+@pytest.mark.parametrize("end", ["node a state=down", "report s.1#1 failed"])
+def test_standby_starts_if_the_old_task_does_not_stop_cleanly(end: str) -> None:
+    world = moving()
+    world.handle(f"decide\n{end}\ndecide")
+    assert states(world)[-1] == "x READY/RUNNING"
+
+
+def test_standby_of_an_update_starts_if_the_old_task_fails() -> None:
+    world = updating("")
+    world.handle("report s.1#1 failed\ndecide")
+    assert states(world) == ["v2 ASSIGNED/RUNNING"]
+
+
+def test_standby_of_a_move_starts_while_an_update_is_paused() -> None:
+    world = updating("")
+    world.handle("report s.1#2 rejected\ndecide\nnode b\nnode a availability=drain\ndecide")
+    world.handle("report s.1#3 ready\ndecide\nreport s.1#1 shutdown\ndecide")
+    assert states(world) == ["v1 READY/RUNNING"]
+
+
+def moving_reader(volume_node: str) -> World:
+    """Like `moving`, but the task reads a volume that has just been bound to a node."""
+    world = World()
+    world.handle("cluster\nnode a\nservice s volumes=data:ro\nrun\nnode b")
+    world.handle("node a availability=drain\ndecide")
+    binding = VolumeBinding("data", "db", 1, NodeId(volume_node), volume_node)
+    world.apply([PutVolumeBinding(binding)])
+    return world
+
+
+def test_old_reader_stops_at_once_if_its_volume_is_on_the_node_of_its_standby() -> None:
+    world = moving_reader("b")
+    world.handle("decide")
+    assert states(world) == ["x RUNNING/SHUTDOWN", "x ASSIGNED/RUNNING"]
+
+
+@pytest.mark.parametrize("event", ["report s.1#2 ready", "report s.1#1 shutdown"])
+def test_standby_of_a_reader_does_not_start_away_from_its_volume(event: str) -> None:
+    world = moving_reader("a")
+    world.handle(f"{event}\ndecide")
+    assert "b" not in [it.node for it in world.tasks() if is_live(it)]
+
+
+def test_update_cancels_the_standby_of_a_move() -> None:
+    world = moving()
+    world.handle("service s image=v2\ndecide")
+    assert states(world) == ["x RUNNING/RUNNING", "x READY/SHUTDOWN", "v2 ASSIGNED/READY"]
+
+
 def test_standby_is_not_moved_while_the_old_task_stops() -> None:
     world = moving()
     world.handle("decide\nnode b availability=drain\ndecide\nat 999\ndecide")
@@ -222,3 +273,45 @@ def test_new_host_port_replaces_the_task() -> None:
     world.handle("service s ports=81:80/tcp/host\nrun")
     (task,) = filter(is_live, world.tasks())
     assert [it.published_port for it in task.host_ports or ()] == [81]
+
+
+@pytest.mark.parametrize(
+    ("event", "is_paused"),
+    [
+        ("service s image=v3\nreport s.1#1 shutdown", True),
+        ("report s.1#1 shutdown\ndecide\nreport s.1#2 shutdown", True),
+        ("run\nreport s.1#2 shutdown", False),
+    ],
+    ids=["outdated-standby", "never-served", "has-served"],
+)
+def test_replacement_that_never_starts_fails_the_update_unless_the_new_spec_has_served(
+    event: str, *, is_paused: bool
+) -> None:
+    world = updating("")
+    world.handle(f"report s.1#2 ready\ndecide\n{event}\ndecide")
+    assert ("PAUSED" in world.handle("at 9999\ndecide")) is is_paused
+
+
+def test_task_that_never_starts_fails_the_update_after_a_drain_has_stopped_the_old_one() -> None:
+    world = World()
+    world.handle(f"{ONE_NODE}\nservice s mode=global\nrun\nnode a availability=drain\nrun")
+    world.handle("node a\nservice s mode=global image=v2\ndecide")
+    assert "PAUSED" in world.handle("at 9999\ndecide")
+
+
+def rolling_back() -> World:
+    """Return a cluster whose start-first rollback from v2 to v1 has just begun."""
+    world = updating("update=action:rollback replicas=2 rollback=order:start-first")
+    world.handle("run\nat 7\ndecide\nnode b")
+    assert "ROLLBACK_STARTED" in world.handle("report s.2#2 rejected\ndecide")
+    return world
+
+
+def test_rollback_follows_its_own_order() -> None:
+    assert states(rolling_back())[:2] == ["v2 RUNNING/RUNNING", "v1 ASSIGNED/RUNNING"]
+
+
+def test_move_follows_the_update_order_during_a_rollback() -> None:
+    world = rolling_back()
+    world.handle("run\nnode a availability=drain\ndecide")
+    assert states(world)[-2:] == ["v1 RUNNING/RUNNING", "v1 ASSIGNED/READY"]

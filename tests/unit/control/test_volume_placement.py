@@ -7,11 +7,14 @@ from dataclasses import replace
 import pytest
 
 from cluster.control.batch import decide_all
+from cluster.control.standalone import containers
+from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import TaskState
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutNode, PutTask, ReleaseVolume
 from cluster.state.volumes import bindings_of
+from tests.unit.control.container_requests import make
 from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
@@ -97,6 +100,10 @@ PLACEMENTS = {
     "readers that follow no volume attract no writer": (
         [f"{BACKUP} replicas=2 {ON_A}", DB],
         {"db.1": "b"},
+    ),
+    "service without mounts is not placed near volumes": (
+        [DB, "service web label.hivewire.near-volumes=data"],
+        {"web.1": "b"},
     ),
     "unbound writer attracts no writer": (
         [f"{PG},logs:ro {UNBOUND}", DB],
@@ -354,6 +361,17 @@ def test_container_binds_no_volume_and_follows_no_binding(world: World) -> None:
     assert run_container(world, B, "data").status.state is TaskState.RUNNING
     run(world, "run")
     assert [it.owner for it in bindings_of(world.snapshot, "data")] == ["db.1"]
+
+
+def test_container_does_not_wait_for_a_removed_writer(world: World) -> None:
+    run(world, DB)
+    world.handle("delete service db")
+    create = make(mounts=(Mount(MountKind.VOLUME, "/data", "data"),))
+    for request in (create, containers.RunContainer(create.id, 0)):
+        world.apply(containers.decide(world.snapshot, A, request, world.now))
+        while world.step(is_delayed=lambda it: it.service == "db"):
+            pass
+    assert world.snapshot.tasks[create.id].status.state is TaskState.RUNNING
 
 
 def test_task_of_a_removed_service_does_not_bind_its_replica_later(world: World) -> None:
