@@ -111,7 +111,7 @@ def test_no_failure_outlives_its_service_node_or_history(change: str) -> None:
 
 def test_scale_down_deletes_a_failure_with_volumes_and_leaves_a_gap() -> None:
     world = World()
-    world.handle("node a\nservice web delay=0 volumes=data\nrun")
+    world.handle("cluster\nnode a\nservice web delay=0 volumes=data\nrun")
     start = world.now
     crash(world, 1)
     for at, options, expected in (
