@@ -50,6 +50,13 @@ def test_move_does_not_overtake_the_monitoring_of_an_update() -> None:
     assert serving(world) == "bb"
 
 
+def test_update_begins_with_the_replica_that_must_move() -> None:
+    world = on_node_a("service web")
+    world.handle("service web replicas=2\nrun\nnode b availability=drain")
+    world.handle("service web replicas=2 image=v2\nrun")
+    assert serving(world) == "aa"
+
+
 def test_move_waits_for_the_update_delay() -> None:
     world = on_node_a("service web replicas=2 update=delay:20")
     assert world.handle(f"{DRAIN}\nrun\nwakeup") == "20.0"

@@ -299,6 +299,12 @@ def test_task_that_never_starts_fails_the_update_after_a_drain_has_stopped_the_o
     assert "PAUSED" in world.handle("at 9999\ndecide")
 
 
+def test_task_that_never_starts_fails_the_update_after_a_move_has_stopped_the_old_one() -> None:
+    world = moving()
+    world.handle("decide\nservice s image=v2\nreport s.1#1 shutdown\ndecide")
+    assert "PAUSED" in world.handle("at 9999\ndecide")
+
+
 def rolling_back() -> World:
     """Return a cluster whose start-first rollback from v2 to v1 has just begun."""
     world = updating("update=action:rollback replicas=2 rollback=order:start-first")

@@ -189,8 +189,8 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
     assert list(new.values()) == list(old.values())[:replicas]
 
 
-def test_renamed_replica_waits_for_its_own_volume_if_the_name_has_the_node(world: World) -> None:
-    options = "volumes=d{{.Node.ID}} replicas=2"
+def test_renamed_replica_waits_for_its_volume_if_a_template_lacks_the_slot(world: World) -> None:
+    options = "volumes={{.Service.Labels.v}} label.v=data replicas=2"
     run(world, f"service db {options}", "delete service db", "node a state=down")
     nodes = run(world, f"service pg {options}")
     assert "on node a, which is down" in str(nodes["pg.1"])
