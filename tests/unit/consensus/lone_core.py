@@ -76,6 +76,8 @@ class LoneCore:
         self.sent: list[tuple[str, EngineMessage]] = []
         self.unsynced_sends: list[EngineMessage] = []
         """Messages that were sent while the log had unsynced records."""
+        self.buffered: list[EngineMessage] = []
+        """Messages that a real transport would hold until the next flush."""
         self.peers: dict[str, Member] = {}
         self.live_hosts: set[str] = set()
         """The peers whose hosts acknowledge data."""
@@ -118,9 +120,10 @@ class LoneCore:
         if self.wal.has_unsynced:
             self.unsynced_sends.append(message)
         self.sent.append((node_id, message))
+        self.buffered.append(message)
 
     def flush(self) -> None:
-        pass
+        self.buffered.clear()
 
     def is_connected(self, node_id: str) -> bool:
         return node_id in self.peers

@@ -84,6 +84,7 @@ def test_leader_does_not_remove_itself(lone: LoneCore) -> None:
     results = lone.submit(encode_change(MemberChange("rem", MEMBERS[0])))
 
     assert [result for result, _, _ in results] == [SubmitResult.DENIED]
+    assert lone.core.voters.is_voter
 
 
 def test_reply_from_older_term_is_ignored(lone: LoneCore) -> None:
@@ -174,7 +175,7 @@ def test_mismatch_returns_the_first_index_of_the_term(lone: LoneCore) -> None:
 def test_conflict_with_committed_entry_is_a_safety_violation(lone: LoneCore) -> None:
     lone.append(5, (2, 0), *no_ops(3, 4, 5), commit=6)
 
-    with pytest.raises(SafetyViolationError):
+    with pytest.raises(SafetyViolationError, match="conflicts with committed entry 4"):
         lone.append(7, (3, 5), (NO_OP, 4, 7))
     with pytest.raises(SafetyViolationError):
         lone.append(7, (4, 6))
@@ -407,6 +408,63 @@ def test_redundant_reply_does_not_request_a_tick(lone: LoneCore) -> None:
     lone.submit(NO_OP)
 
     assert lone.core.deliver("n1", AppendReply(lone.core.term, end + 1, reset=False, success=True))
+
+
+def test_reply_requests_a_tick_during_a_transfer(lone: LoneCore) -> None:
+    settled_leader(lone).core.transfer_leadership()
+    reply = AppendReply(lone.core.term, lone.wal.last_index + 1, reset=False, success=True)
+
+    assert lone.core.deliver("n1", reply)
+
+
+def test_reply_that_deposes_the_leader_requests_a_tick(lone: LoneCore) -> None:
+    settled_leader(lone)
+    reply = AppendReply(lone.core.term + 1, lone.wal.last_index + 1, reset=False, success=True)
+
+    assert lone.core.deliver("n1", reply)
+
+
+def test_leader_requests_no_tick_while_it_waits_for_its_followers(lone: LoneCore) -> None:
+    settled_leader(lone).core.submit(NO_OP, lambda _result, _index, _outcome: None)
+
+    assert not lone.core.tick()
+
+
+def test_waiting_follower_gets_no_notice_without_a_new_commit(lone: LoneCore) -> None:
+    settled_leader(lone).core.expedite_commit_notice()
+
+    lone.tick()
+
+    assert not lone.take(AppendEntries)
+
+
+def test_message_is_flushed_by_the_tick_that_sends_it(lone: LoneCore) -> None:
+    lone.append(5, (2, 0))
+    lone.now += 10
+
+    lone.core.tick()
+
+    assert lone.take(PreVoteRequest)
+    assert not lone.buffered
+
+
+def test_reply_without_a_request_is_a_safety_violation(lone: LoneCore) -> None:
+    lone.append(5, (2, 0))
+
+    with pytest.raises(SafetyViolationError):
+        lone.core.send_reply("n1")
+
+
+def test_lagging_follower_gets_several_batches_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    lone = LoneCore(monkeypatch, config=RaftConfig(batch_bytes=3))
+    lone.append(1, (2, 0), *no_ops(3, 20, 1))
+    term = lone.lead()
+    lone.sent.clear()
+
+    lone.now += 2 * lone.config.heartbeat_s
+    lone.deliver("n1", AppendReply(term, 3, reset=True, success=False))
+
+    assert sum(len(it.entries) for it in lone.take(AppendEntries, "n1")) == 21
 
 
 def test_entries_beyond_a_batch_wait_for_the_next_round(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -849,6 +907,12 @@ def test_leaders_next_deadline_includes_the_commit_notice(lone: LoneCore) -> Non
     assert lone.core.next_deadline() <= lone.now + lone.config.commit_notice_s
 
 
+def test_idle_leaders_next_deadline_is_its_heartbeat(lone: LoneCore) -> None:
+    settled_leader(lone)
+
+    assert lone.now < lone.core.next_deadline() <= lone.now + lone.config.heartbeat_s
+
+
 def test_followers_next_deadline_includes_the_ping(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
 
@@ -911,3 +975,26 @@ def test_deposed_leader_waits_for_its_successor_before_it_campaigns(lone: LoneCo
     lone.deliver("n2", NewerTerm(term + 1))
 
     assert not lone.take(PreVoteRequest)
+
+
+def test_former_leader_commits_nothing_with_the_acknowledgments_of_its_term(lone: LoneCore) -> None:
+    lone.append(5, (2, 0), *no_ops(3, 1, 5))
+    term = lone.lead()
+    lone.deliver("n1", AppendReply(term, 4, reset=False, success=True))
+
+    lone.deliver("n2", AppendEntries(term + 1, 0, 2, 0, no_ops(3, 1, term + 1)))
+
+    assert (lone.wal.entry(3)[2], lone.wal.commit_index) == (term + 1, 2)
+
+
+def test_proposal_after_an_installed_snapshot_still_gets_its_result(lone: LoneCore) -> None:
+    term = settled_leader(lone).core.term
+    lone.core.submit(NO_OP, lambda _result, _index, _outcome: None)
+    results = lone.submit(NO_OP)
+    image = snapshot_at(4, term)
+
+    lone.deliver("n1", SnapshotChunk(term + 1, 4, term, 0, len(image), image))
+    lone.append(term + 1, (5, term), commit=5)
+
+    assert lone.core.stats().snapshots_installed == 1
+    assert [result for result, _, _ in results] == [SubmitResult.APPLIED]

@@ -9,6 +9,7 @@ from cluster.consensus.messages import (
     AppendEntries,
     LeaderHint,
     NewerTerm,
+    Ping,
     PreVoteGranted,
     PreVoteRequest,
     TimeoutNow,
@@ -181,6 +182,41 @@ def test_follower_of_a_live_leader_admits_no_hinted_stranger(lone: LoneCore) -> 
     lone.deliver("n2", LeaderHint(5, FIVE[3]))
 
     assert "n3" not in lone.peers
+
+
+def test_candidate_admits_no_stranger_from_a_late_hint(lone: LoneCore) -> None:
+    campaign(lone)
+
+    lone.deliver("n2", LeaderHint(0, FIVE[3]))
+
+    assert "n3" not in lone.peers
+
+
+def test_leader_admits_no_hinted_stranger_after_delayed_votes(lone: LoneCore) -> None:
+    term = campaign(lone)
+    time_out(lone)
+    lone.deliver("n1", VoteGranted(term))
+    assert lone.core.is_leader
+
+    lone.deliver("n2", LeaderHint(0, FIVE[3]))
+
+    assert "n3" not in lone.peers
+
+
+def test_follower_stops_pinging_a_leader_that_it_has_given_up_on(lone: LoneCore) -> None:
+    lone.append(5, (2, 0))
+
+    wait(lone, 60)
+
+    assert not lone.take(Ping)
+
+
+def test_only_voter_leads_after_its_first_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    lone = LoneCore(monkeypatch, members=MEMBERS[:1])
+
+    lone.core.tick()
+
+    assert lone.core.is_leader
 
 
 @pytest.mark.parametrize(("live_hosts", "is_cut_off"), [((), True), (("n1", "n2"), False)])

@@ -48,14 +48,8 @@ class IgnoredEvents:
         return False
 
 
-async def response_status(
-    lone: LoneCore, kind: RequestKind, payload: bytes, meanwhile: Callable[[], None] | None = None
-) -> ResponseStatus:
-    """Return the status of the leader's response to a request.
-
-    Its peers are idle, except for what `meanwhile` does once the leader has seen the request.
-    """
-    membership = Membership(
+def membership_of(lone: LoneCore) -> Membership:
+    return Membership(
         node_id="n0",
         core=lone.core,
         mesh=Mesh(
@@ -67,6 +61,16 @@ async def response_status(
         ),
         driver=Driver(after_tick=_nothing, pause_reading=_nothing, resume_reading=_nothing),
     )
+
+
+async def response_status(
+    lone: LoneCore, kind: RequestKind, payload: bytes, meanwhile: Callable[[], None] | None = None
+) -> ResponseStatus:
+    """Return the status of the leader's response to a request.
+
+    Its peers are idle, except for what `meanwhile` does once the leader has seen the request.
+    """
+    membership = membership_of(lone)
     answer: asyncio.Future[ResponseStatus] = asyncio.get_running_loop().create_future()
     async with TaskGroup() as group:
         membership.start(group)
@@ -169,6 +173,18 @@ async def test_change_behind_another_one_in_the_same_round_is_denied(leader: Lon
     assert "n2" in leader.core.voters.members
 
 
+async def test_change_is_retried_if_the_one_before_it_has_committed_since(leader: LoneCore) -> None:
+    leader.core.change_members(MemberChange("add", N3), Mock())
+
+    def commit() -> None:
+        leader.tick()
+        leader.acknowledge("n1", "n2")
+
+    status = await response_status(leader, RequestKind.REMOVE_MEMBER, b"n2", commit)
+
+    assert status is ResponseStatus.RETRY
+
+
 async def test_leader_hands_over_instead_of_removing_itself(leader: LoneCore) -> None:
     status = await response_status(leader, RequestKind.REMOVE_MEMBER, b"n0")
 
@@ -219,3 +235,19 @@ async def test_joiner_that_never_connects_is_no_longer_admitted(
 
     assert status is ResponseStatus.DENIED
     assert not admitted
+
+
+async def test_wait_for_a_joiner_times_out_although_another_peer_connects(
+    leader: LoneCore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.consensus.membership._JOINER_S", 0.01)
+    monkeypatch.setattr(Mesh, "add_candidate", Mock())
+    membership, statuses = membership_of(leader), list[ResponseStatus]()
+
+    async with TaskGroup() as group:
+        membership.start(group)
+        payload = msgspec.msgpack.encode(N3)
+        membership.serve(RequestKind.ADD_MEMBER, payload, lambda it, _, __: statuses.append(it))
+        asyncio.get_running_loop().call_soon(membership.session_changed)
+
+    assert statuses == [ResponseStatus.DENIED]
