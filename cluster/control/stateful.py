@@ -35,7 +35,6 @@ from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, default_hostname, is_standalone, slot_name
 from cluster.model.volume import (
     LAST_IMAGES,
-    RESTORED,
     VolumeBinding,
     is_at_most_one,
     keeps_identity,
@@ -408,16 +407,27 @@ class StatefulPlacement:
         A service that is redeployed under another name takes over slot by slot. Otherwise, it would
         start with empty volumes.
         """
-        # A templated name, such as `data-{{.Task.Slot}}`, identifies the slot by itself.
-        is_templated = volume_name(task, mount) != mount.source
+        has_one_of_its_slot = any(it.slot == task.slot for it in bindings)
         inherited: list[VolumeBinding] = []
         for binding in bindings:
-            is_restored_for_slot = is_templated and binding.service == RESTORED
-            is_of_slot = binding.slot == task.slot or is_restored_for_slot
+            is_spare = not has_one_of_its_slot and self._has_no_heir(binding, task, mount)
+            is_of_slot = binding.slot == task.slot or is_spare
             is_free = self._is_ownerless(binding) and not binding.is_released
             if is_of_slot and is_free and not self._belongs_to_sibling(binding, task, bindings):
                 inherited.append(binding)
         return inherited
+
+    def _has_no_heir(self, binding: VolumeBinding, task: Task, mount: Mount) -> bool:
+        """Return whether the task's service does not mount a replica's volume in the same slot.
+
+        With a name such as `data-{{.Task.Slot}}`, a volume's number need not be that of its slot.
+        """
+        if not binding.slot:
+            return False
+        has_slot = binding.slot <= self._replicas.get(task.service_name, 0)
+        return (
+            not has_slot or volume_name(replace(task, slot=binding.slot), mount) != binding.volume
+        )
 
     def _followed(
         self, task: Task, mount: Mount, service: Service, bindings: list[VolumeBinding]

@@ -189,6 +189,26 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
     assert list(new.values()) == list(old.values())[:replicas]
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "heir"),
+    [
+        ("volumes=d2", "volumes=d{{.Task.Slot}} replicas=2", "pg.2"),
+        ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2", "pg.1"),
+        ("volumes=d{{.Task.Slot}} replicas=3", "volumes=d3 replicas=2", "pg.1"),
+        ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2 replicas=2", "pg.2"),
+    ],
+)
+def test_volume_is_inherited_if_a_template_moves_it_to_another_slot(
+    world: World, old: str, new: str, heir: str
+) -> None:
+    run(world, f"service db {old} constraints=node.id==a", "delete service db", PREFER_B)
+    nodes = run(world, "node a state=down", f"service pg {new}")
+    assert "on node a, which is down" in str(nodes[heir])
+    nodes = run(world, "node a state=ready")
+    assert nodes.pop(heir) == "a"
+    assert set(nodes.values()) <= {"b"}
+
+
 def test_renamed_replica_waits_for_its_volume_if_a_template_lacks_the_slot(world: World) -> None:
     options = "volumes={{.Service.Labels.v}} label.v=data replicas=2"
     run(world, f"service db {options}", "delete service db", "node a state=down")
