@@ -34,6 +34,7 @@ from cluster.control.slots import (
     is_serving,
     serving_since,
     should_run,
+    to_leader_time,
 )
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, can_start_tasks
@@ -219,7 +220,23 @@ class Rollout:
         """Return the first failed task that this update created for `slot`, if any."""
         if failed := next(filter(self._has_failed, slot.tasks), None):
             return failed
-        return slot.newest if self._misses_returned_node(slot) else None
+        is_stuck = self._misses_returned_node(slot) or self._hangs_in_empty_slot(slot)
+        return slot.newest if is_stuck else None
+
+    def _hangs_in_empty_slot(self, slot: Slot) -> bool:
+        """Return whether the first new task of a slot that was not serving is overdue on its node.
+
+        Such a task may have waited long for a node, so its time counts from its last progress.
+        """
+        task = slot.newest
+        is_first = len(slot.tasks) > 1 and is_outdated(self._service, slot.tasks[-2])
+        if not is_first or is_outdated(self._service, task):
+            return False
+        is_starting = is_live(task) and task.status.state >= TaskState.ASSIGNED
+        if not is_starting or task.serving_since or task.meta.created_at < self._begun_at:
+            return False
+        progress_at = to_leader_time(task, task.status.timestamp, self._clock.now)
+        return self._clock.is_past(progress_at + self._start_limit_s(task))
 
     def _misses_returned_node(self, slot: Slot) -> bool:
         """Return whether a new task stays unscheduled although the node that it awaited is back."""
@@ -256,12 +273,14 @@ class Rollout:
         return is_awaited and self._is_start_overdue(task)
 
     def _is_start_overdue(self, task: Task) -> bool:
-        limit_s = UNPLACED_MAX_S
-        if task.status.state >= TaskState.ASSIGNED:
-            limit_s = START_MAX_S + (task.spec.health.start_period_s or 0.0)
-            # A standby also waits for the old task to stop.
-            limit_s += task.spec.stop_grace_s + self._service.spec.settings.stop_delay_s_max
+        is_placed = task.status.state >= TaskState.ASSIGNED
+        limit_s = self._start_limit_s(task) if is_placed else UNPLACED_MAX_S
         return self._clock.is_past(creation_time(task) + limit_s)
+
+    def _start_limit_s(self, task: Task) -> float:
+        # A standby also waits for the old task to stop.
+        stop_s = task.spec.stop_grace_s + self._service.spec.settings.stop_delay_s_max
+        return START_MAX_S + (task.spec.health.start_period_s or 0.0) + stop_s
 
     def _is_out_of_time(self, task: Task) -> bool:
         """Return whether an impaired task has had its time to become healthy or to listen."""
