@@ -565,7 +565,8 @@ class Catalog:
         for name in names:
             trash = self._on_disk_of_volumes(self._deleted)
             trash.mkdir(mode=0o700, exist_ok=True)
-            (self.directory / name).rename(trash / secrets.token_hex(_NAME_BYTES))
+            with suppress(FileNotFoundError):  # it was deleted without hivewire
+                (self.directory / name).rename(trash / secrets.token_hex(_NAME_BYTES))
             self._forget_disk(name)
             del self._volumes[name]
             self._expected.discard(name)

@@ -560,6 +560,16 @@ def test_first_call_after_a_restart_sees_the_saved_catalog(tmp_path: Path) -> No
     open_catalog(tmp_path).remove("db", ended=["task"])
 
 
+def test_volumes_whose_directories_were_deleted_by_hand_are_removed(tmp_path: Path) -> None:
+    catalog = open_catalog(tmp_path)
+    anonymous = catalog.attach("task", [VolumeRequest("/data")])["/data"]
+    for volume in (anonymous, catalog.create("unused", {}, {})):
+        shutil.rmtree(catalog.data(volume.name).parent)
+    catalog.release("task")
+    catalog.remove("unused")
+    assert not open_catalog(tmp_path).volumes()
+
+
 def test_removed_volume_is_created_again_for_the_next_task(tmp_path: Path) -> None:
     catalog, wanted = open_catalog(tmp_path), [VolumeRequest("/data", "db")]
     catalog.attach("first", wanted)
