@@ -57,6 +57,19 @@ def test_update_begins_with_the_replica_that_must_move() -> None:
     assert serving(world) == "aa"
 
 
+def test_move_waits_for_the_update_delay_after_a_standby_was_replaced() -> None:
+    world = on_node_a("service web replicas=2 update=delay:20")
+    world.handle(f"{DRAIN}\ndecide\nreport web.1#2 ready\ndecide\nnode c")
+    world.handle("remove b\nreport web.1#1 shutdown\nrun")
+    assert serving(world) == "ca"
+
+
+def test_failure_pauses_the_update_of_a_replica_that_crashed_after_a_move() -> None:
+    world = on_node_a("service web")
+    world.handle(f"{DRAIN}\nrun\nreport web.1#2 failed\nat 1\nservice web image=v2\ndecide")
+    assert "PAUSED" in world.handle("report web.1#3 failed\ndecide")
+
+
 def test_move_waits_for_the_update_delay() -> None:
     world = on_node_a("service web replicas=2 update=delay:20")
     assert world.handle(f"{DRAIN}\nrun\nwakeup") == "20.0"

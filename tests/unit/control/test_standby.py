@@ -209,6 +209,12 @@ def test_standby_of_a_reader_does_not_start_away_from_its_volume(event: str) -> 
     assert "b" not in [it.node for it in world.tasks() if is_live(it)]
 
 
+def test_old_reader_is_not_stopped_for_a_standby_away_from_its_volume() -> None:
+    world = moving_reader("a")
+    world.handle("report s.1#2 ready\ndecide")
+    assert states(world)[0] == "x RUNNING/RUNNING"
+
+
 def test_update_cancels_the_standby_of_a_move() -> None:
     world = moving()
     world.handle("service s image=v2\ndecide")
@@ -321,3 +327,43 @@ def test_move_follows_the_update_order_during_a_rollback() -> None:
     world = rolling_back()
     world.handle("run\nnode a availability=drain\ndecide")
     assert states(world)[-2:] == ["v1 RUNNING/RUNNING", "v1 ASSIGNED/READY"]
+
+
+def test_new_restart_policy_applies_to_an_old_task_while_the_update_is_paused() -> None:
+    world = World()
+    world.handle(f"{ONE_NODE}\nservice s restart=none\nrun\nservice s image=v2\ndecide")
+    assert "PAUSED" in world.handle("report s.1#2 rejected\ndecide")
+    world.handle("at 10\nreport s.1#1 failed\nat 20\nrun")
+    assert states(world) == ["x RUNNING/RUNNING"]
+
+
+def test_failure_pauses_the_update_after_the_clock_was_set_back() -> None:
+    world = World()
+    world.handle(f"{ONE_NODE}\nservice s replicas=2\nrun")
+    world.handle("at 1000\nservice s replicas=2 image=v2\ndecide")
+    assert "create s.2#2 v2" in world.handle("at 10\nreport s.2#1 failed\ndecide")
+    assert "PAUSED" in world.handle("report s.2#2 failed\ndecide")
+
+
+def test_wait_for_a_node_fails_no_update_if_the_old_task_never_served() -> None:
+    world = World()
+    world.handle(f"{ONE_NODE}\nservice s\ndecide\nnode a availability=pause")
+    world.handle("service s image=v2\ndecide\nrun")
+    assert "COMPLETED" in world.handle("at 9999\ndecide")
+
+
+def test_wait_for_a_node_fails_no_update_if_it_began_during_a_pause() -> None:
+    world = updating("")
+    assert "PAUSED" in world.handle("report s.1#2 rejected\ndecide")
+    world.handle("node a availability=pause\nreport s.1#1 shutdown\ndecide")
+    world.handle("service s image=v3\ndecide")
+    assert "COMPLETED" in world.handle("at 9999\ndecide")
+
+
+def test_restart_during_a_pause_gets_the_new_spec_if_its_own_was_equivalent() -> None:
+    world = updating("replicas=2")
+    world.handle("run\nservice s image=v1 replicas=2 platforms=s390x\nrun")
+    assert "PAUSED" in world.handle("at 100\ndecide\nat 170\ndecide")
+    world.handle("report s.2#1 failed\nat 200\ndecide")
+    (service,) = world.snapshot.services.values()
+    assert world.tasks()[-1].spec == service.spec.task

@@ -209,6 +209,19 @@ def test_volume_is_inherited_if_a_template_moves_it_to_another_slot(
     assert set(nodes.values()) <= {"b"}
 
 
+def test_renamed_replica_does_not_take_the_volume_that_a_scale_down_left(world: World) -> None:
+    assert run(world, "node c", f"{DB} replicas=3") == {"db.1": "a", "db.2": "b", "db.3": "c"}
+    run(world, f"{DB} replicas=2", "delete service db", "node a state=down")
+    nodes = run(world, "service pg volumes=data replicas=2")
+    assert "on node a, which is down" in str(nodes["pg.1"])
+
+
+def test_replica_does_not_wait_for_the_volume_of_a_removed_global_service(world: World) -> None:
+    run(world, "service db mode=global volumes=d2 constraints=node.id==a", "delete service db")
+    nodes = run(world, "node a state=down", "service pg volumes=d{{.Task.Slot}} replicas=2")
+    assert nodes == {"pg.1": "b", "pg.2": "b"}
+
+
 def test_renamed_replica_waits_for_its_volume_if_a_template_lacks_the_slot(world: World) -> None:
     options = "volumes={{.Service.Labels.v}} label.v=data replicas=2"
     run(world, f"service db {options}", "delete service db", "node a state=down")
