@@ -998,3 +998,11 @@ def test_proposal_after_an_installed_snapshot_still_gets_its_result(lone: LoneCo
 
     assert lone.core.stats().snapshots_installed == 1
     assert [result for result, _, _ in results] == [SubmitResult.APPLIED]
+
+
+def test_second_addition_of_a_member_keeps_its_disk(lone: LoneCore) -> None:
+    impostor = Member("n1", "host9", 2377, "disk9")
+
+    settled_leader(lone).submit(encode_change(MemberChange("add", impostor)))
+
+    assert lone.core.voters.members["n1"] == MEMBERS[1]

@@ -251,3 +251,24 @@ async def test_wait_for_a_joiner_times_out_although_another_peer_connects(
         asyncio.get_running_loop().call_soon(membership.session_changed)
 
     assert statuses == [ResponseStatus.DENIED]
+
+
+async def test_request_is_dropped_once_the_manager_has_stopped(leader: LoneCore) -> None:
+    membership, statuses = membership_of(leader), list[ResponseStatus]()
+    async with TaskGroup() as group:
+        membership.start(group)
+
+    membership.serve(RequestKind.TRANSFER, b"n0", lambda it, _, __: statuses.append(it))
+
+    assert not statuses
+
+
+async def test_repeated_request_is_answered_together_with_the_first(leader: LoneCore) -> None:
+    membership, statuses = membership_of(leader), list[ResponseStatus]()
+
+    async with TaskGroup() as group:
+        membership.start(group)
+        for _ in range(2):
+            membership.serve(RequestKind.TRANSFER, b"n0", lambda it, _, __: statuses.append(it))
+
+    assert statuses == [ResponseStatus.DONE] * 2

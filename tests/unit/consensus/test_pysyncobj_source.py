@@ -91,3 +91,9 @@ def test_every_override_is_covered() -> None:
 def test_pickle_is_disabled() -> None:
     with pytest.raises(SafetyViolationError):
         pysyncobj.syncobj.pickle.loads(b"")
+
+
+@pytest.mark.parametrize("method", ["_SyncObj__loadDumpFile", "setCodeVersion"])
+def test_unused_feature_is_disabled(method: str) -> None:
+    with pytest.raises(SafetyViolationError):
+        getattr(Engine, method)(None, 0)
