@@ -196,6 +196,16 @@ async def test_replica_may_delete_its_own_files(node: Node) -> None:
     await node.start(bound("/srv/data"))
 
 
+@pytest.mark.usefixtures("_identities")
+async def test_other_disk_is_refused_after_a_replica_has_deleted_its_files(node: Node) -> None:
+    mount("/srv", "/srv/queue/job")
+    await node.start(bound("/srv"))
+    shutil.rmtree("/srv/queue")
+    await node.monitor()
+    mount("/srv")
+    assert await node.refusal(bound("/srv")) == (FaultKind.STORAGE_EMPTY, "/srv")
+
+
 @pytest.mark.usefixtures("_birth_times")
 @pytest.mark.parametrize("has_ended", [False, True])
 async def test_monitor_does_not_forget_the_files_of_a_deleted_directory(

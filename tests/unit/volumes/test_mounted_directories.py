@@ -15,7 +15,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.linux import syscalls
 from cluster.linux.mount_table import MountEntry
 from cluster.model.container import Mount, MountKind
-from cluster.model.errors import ConflictError
+from cluster.model.errors import ConflictError, FailedPreconditionError
 from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes import task_disks
@@ -114,6 +114,15 @@ async def test_disk_at_the_directory_of_a_volume_stays_mounted_without_tasks(
     await store.attach("task", [VolumeRequest("/data", "db")])
     await store.release("task")
     assert data.is_mount()
+
+
+async def test_missing_mount_point_of_a_file_system_is_not_reported_as_lost_data(
+    store: VolumeStore,
+) -> None:
+    volume = await store.create("cache", {}, {"type": "tmpfs", "device": "tmpfs"})
+    mount_disk(store.mount_point(volume).parent)
+    with pytest.raises(FailedPreconditionError, match="failed to mount local volume cache"):
+        await store.attach("task", [VolumeRequest("/data", "cache")])
 
 
 async def test_volume_on_an_empty_disk_is_refused_until_that_is_accepted(
