@@ -18,7 +18,7 @@ from dataplane.kernel import netns
 from dataplane.kernel.names import FLOW_TABLE, TABLE, sandbox_path
 from dataplane.kernel.rules.confined_nft import ConfinedNft
 from dataplane.kernel.rules.nft import TARGETS_MAX
-from dataplane.kernel.rules.nftables import LibraryNft, NftError
+from dataplane.kernel.rules.nftables import LibraryNft, NftError, release_memory
 from dataplane.kernel.rules.rule_writer import RuleWriter
 from dataplane.plan import Protocol, VirtualService
 from dataplane.state import IngressRules, desired_state
@@ -250,3 +250,8 @@ def test_turns_of_a_removed_vip_are_forgotten(tables: Tables) -> None:
         tables.set_services(None, ONE)
 
     assert "|".join(firsts) not in "|".join(map(str, WIDE.backends * 2))
+
+
+def test_release_of_memory_needs_no_glibc(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dataplane.kernel.rules.nftables.libc", object)
+    release_memory()

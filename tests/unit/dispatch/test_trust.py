@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
+import psutil
 import pytest
 
 from cluster.ca.certificates import new_request, new_root_ca, read_identity_untrusted
@@ -565,6 +566,16 @@ async def test_member_follows_an_unknown_manager_only_if_its_certificate_is_newe
     assert await find(known=(manager.node,), known_at=now + 60) == manager.at
     with pytest.raises(UnavailableError, match=r"127\.0\.0\.1:1: \[Errno .* demoted or removed"):
         await find(known=(), known_at=now + 60)
+
+
+async def test_search_for_a_manager_leaves_no_connection(world: World, manager: Manager) -> None:
+    def connections() -> int:
+        found = psutil.Process().net_connections("tcp")
+        return sum(it.status == psutil.CONN_ESTABLISHED for it in found)
+
+    before, ca = connections(), world.cluster.ca_certificate
+    await find_manager([manager.address], ca, world.cluster.id, known=(), known_at=0.0)
+    await wait_until(lambda: connections() <= before, timeout_s=3)
 
 
 async def test_search_for_a_manager_reports_a_timeout_if_the_server_is_silent(
