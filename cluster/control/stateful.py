@@ -35,6 +35,7 @@ from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, default_hostname, is_standalone, slot_name
 from cluster.model.volume import (
     LAST_IMAGES,
+    RESTORED,
     VolumeBinding,
     is_at_most_one,
     keeps_identity,
@@ -410,7 +411,9 @@ class StatefulPlacement:
         has_one_of_its_slot = any(it.slot == task.slot for it in bindings)
         inherited: list[VolumeBinding] = []
         for binding in bindings:
-            is_spare = not has_one_of_its_slot and self._has_no_heir(binding, task, mount)
+            # A restore is recorded for slot 1, and may follow a release of this slot's old copy.
+            is_wanted = binding.service == RESTORED or not has_one_of_its_slot
+            is_spare = is_wanted and self._has_no_heir(binding, task, mount)
             is_of_slot = binding.slot == task.slot or is_spare
             is_free = self._is_ownerless(binding) and not binding.is_released
             if is_of_slot and is_free and not self._belongs_to_sibling(binding, task, bindings):

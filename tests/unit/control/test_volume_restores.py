@@ -114,6 +114,15 @@ def test_each_slot_finds_its_restored_volume_with_a_templated_name(world: World)
     assert nodes == {"db.1": "c", "db.2": "a"}
 
 
+def test_slot_finds_its_restored_volume_after_a_release_of_the_old_copy(world: World) -> None:
+    service = "service db volumes=data-{{.Task.Slot}} replicas="
+    assert run(world, f"{service}2")["db.2"] == "b"
+    run(world, f"{service}0")
+    world.apply(release_changes(world.snapshot, "data-2", NodeId("b")))
+    restore(world, "c", *STEPS, volume="data-2")
+    assert run(world, f"{service}2") == {"db.1": "a", "db.2": "c"}
+
+
 def test_restore_replaces_the_copy_of_one_chosen_replica(world: World) -> None:
     run(world, f"{DB} replicas=2", "remove a")
     for origin in ("", "c"):
