@@ -34,7 +34,6 @@ from cluster.control.slots import (
     is_serving,
     serving_since,
     should_run,
-    to_leader_time,
 )
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Node, can_start_tasks
@@ -235,7 +234,10 @@ class Rollout:
         is_starting = is_live(task) and task.status.state >= TaskState.ASSIGNED
         if not is_starting or task.serving_since or task.meta.created_at < self._begun_at:
             return False
-        progress_at = to_leader_time(task, task.status.timestamp, self._clock.now)
+        # A wrong clock on the node must not turn the wait for that node into time spent starting.
+        node = self._nodes.get(task.node) if task.node else None
+        returned_at = node.meta.updated_at if node else 0.0
+        progress_at = max(task.status.timestamp, creation_time(task), returned_at)
         return self._clock.is_past(progress_at + self._start_limit_s(task))
 
     def _misses_returned_node(self, slot: Slot) -> bool:

@@ -39,3 +39,15 @@ def test_hung_restart_does_not_roll_back_a_version_that_has_served(world: World)
     assert f"create {slot}#3 v2" in world.handle("at 200\ndecide")
     world.handle(f"report {slot}#3 PREPARING")
     assert world.handle("at 2000\ndecide") == "nothing"
+
+
+@pytest.mark.parametrize("node_time", [721, 50], ids=["ahead", "behind"])
+def test_wrong_clock_of_a_returned_node_does_not_fail_its_task(
+    world: World, node_time: int
+) -> None:
+    db = f"service db volumes=data {ROLLS_BACK}"
+    world.handle(f"{db}\nrun\nreport db.1#1 FAILED")
+    world.handle(f"at 100\nnode a state=down\n{db} image=v2\ndecide\ndecide")
+    assert "assign db.1#2 a" in world.handle("at 690\nnode a state=ready\ndecide")
+    assert world.handle(f"at 720\nreport db.1#2 STARTING at={node_time}\ndecide") == "nothing"
+    assert "update db ROLLBACK_STARTED" in world.handle("at 1400\norchestrate")
