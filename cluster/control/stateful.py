@@ -413,24 +413,12 @@ class StatefulPlacement:
         for binding in bindings:
             # A restore is recorded for slot 1, and may follow a release of this slot's old copy.
             is_wanted = binding.service == RESTORED or not has_one_of_its_slot
-            is_spare = is_wanted and self._has_no_heir(binding, task, mount)
+            is_spare = is_wanted and _has_no_heir(binding, task, mount)
             is_of_slot = binding.slot == task.slot or is_spare
             is_free = self._is_ownerless(binding) and not binding.is_released
             if is_of_slot and is_free and not self._belongs_to_sibling(binding, task, bindings):
                 inherited.append(binding)
         return inherited
-
-    def _has_no_heir(self, binding: VolumeBinding, task: Task, mount: Mount) -> bool:
-        """Return whether the task's service does not mount a replica's volume in the same slot.
-
-        With a name such as `data-{{.Task.Slot}}`, a volume's number need not be that of its slot.
-        """
-        if not binding.slot:
-            return False
-        has_slot = binding.slot <= self._replicas.get(task.service_name, 0)
-        return (
-            not has_slot or volume_name(replace(task, slot=binding.slot), mount) != binding.volume
-        )
 
     def _followed(
         self, task: Task, mount: Mount, service: Service, bindings: list[VolumeBinding]
@@ -585,6 +573,15 @@ class StatefulPlacement:
         if node.spec.availability is not Availability.ACTIVE:
             return f"{text}, whose availability is {node.spec.availability}"
         return text
+
+
+def _has_no_heir(binding: VolumeBinding, task: Task, mount: Mount) -> bool:
+    """Return whether the task's service mounts another volume in the slot of a binding.
+
+    With a name such as `data-{{.Task.Slot}}`, a volume's number need not be that of its old slot.
+    """
+    in_old_slot = replace(task, slot=binding.slot)
+    return binding.slot > 0 and volume_name(in_old_slot, mount) != binding.volume
 
 
 def _may_write(task: Task) -> bool:

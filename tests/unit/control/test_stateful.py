@@ -194,7 +194,6 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
     [
         ("volumes=d2", "volumes=d{{.Task.Slot}} replicas=2", "pg.2"),
         ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2", "pg.1"),
-        ("volumes=d{{.Task.Slot}} replicas=3", "volumes=d3 replicas=2", "pg.1"),
         ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2 replicas=2", "pg.2"),
     ],
 )
@@ -220,6 +219,14 @@ def test_replica_does_not_wait_for_the_volume_of_a_removed_global_service(world:
     run(world, "service db mode=global volumes=d2 constraints=node.id==a", "delete service db")
     nodes = run(world, "node a state=down", "service pg volumes=d{{.Task.Slot}} replicas=2")
     assert nodes == {"pg.1": "b", "pg.2": "b"}
+
+
+def test_released_replica_does_not_take_the_data_of_one_that_was_scaled_away(world: World) -> None:
+    service = "service db volumes=data replicas="
+    assert run(world, "node c", f"{service}3") == {"db.1": "a", "db.2": "b", "db.3": "c"}
+    run(world, f"{service}2", "delete service db", "node c state=down")
+    world.apply(release_changes(world.snapshot, "data", NodeId("a")))
+    assert run(world, "service pg volumes=data replicas=2") == {"pg.1": "a", "pg.2": "b"}
 
 
 def test_renamed_replica_waits_for_its_volume_if_a_template_lacks_the_slot(world: World) -> None:
