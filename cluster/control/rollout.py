@@ -229,7 +229,7 @@ class Rollout:
         """
         task = slot.newest
         is_first = len(slot.tasks) > 1 and is_outdated(self._service, slot.tasks[-2])
-        if not is_first or is_outdated(self._service, task):
+        if not is_first or is_outdated(self._service, task) or task.is_update:
             return False
         is_starting = is_live(task) and task.status.state >= TaskState.ASSIGNED
         if not is_starting or task.serving_since or task.meta.created_at < self._begun_at:
@@ -307,7 +307,10 @@ class Rollout:
         service, now = self._service, self._clock.now
         is_rollback = _is_rollback(service)
         # A later stall must not return a database to a release that cannot read its data anymore.
-        is_bad_release = any(map(self._has_failed_early, self._failed.values()))
+        # Nor must a deadline that depends on a node's clock.
+        hung = {slot.newest.id for slot in self._slots if self._hangs_in_empty_slot(slot)}
+        failed = [it for it in self._failed.values() if it.id not in hung]
+        is_bad_release = any(map(self._has_failed_early, failed))
         wants_rollback = self._config.failure_action is FailureAction.ROLLBACK
         if wants_rollback and is_bad_release and not is_rollback:
             if (problem := rollback_problem()) is None:

@@ -50,4 +50,4 @@ def test_wrong_clock_of_a_returned_node_does_not_fail_its_task(
     world.handle(f"at 100\nnode a state=down\n{db} image=v2\ndecide\ndecide")
     assert "assign db.1#2 a" in world.handle("at 690\nnode a state=ready\ndecide")
     assert world.handle(f"at 720\nreport db.1#2 STARTING at={node_time}\ndecide") == "nothing"
-    assert "update db ROLLBACK_STARTED" in world.handle("at 1400\norchestrate")
+    assert "update db PAUSED" in world.handle("at 1400\norchestrate")
