@@ -341,6 +341,7 @@ async def test_volume_commands_create_list_prune_and_remove(outside: Shell, tmp_
         "--context '' volume rm db",
         "--host '' volume rm db",
         "stack deploy ''",
+        "address rm 192.0.2.1,",
     ],
 )
 async def test_command_changes_nothing_when_an_unset_variable_names_its_target(

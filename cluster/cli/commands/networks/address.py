@@ -99,7 +99,10 @@ def remove(*, addresses: tuple[str, ...]) -> None:
 
 
 def _split(arguments: tuple[str, ...]) -> list[str]:
-    return [text for argument in arguments for text in argument.split(",")]
+    addresses = [text for argument in arguments for text in argument.split(",")]
+    if "" in addresses:
+        raise click.BadParameter("the value is empty: check the variables in the command")
+    return addresses
 
 
 def _row(floating: JsonObject) -> Row:
