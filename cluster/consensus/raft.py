@@ -18,7 +18,9 @@ Invariants:
 
 from __future__ import annotations
 
+import _socket
 import math
+import socket
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -43,6 +45,9 @@ from cluster.consensus.members import Member, MemberChange, decode_change, is_me
 from cluster.consensus.messages import SnapshotChunk
 from cluster.consensus.sessions import ApplyResult, ApplyStatus
 from cluster.consensus.storage.wal import Wal
+
+# Importing PySyncObj replaces this function with one that works only on Windows. psutil calls it.
+socket.inet_ntop = _socket.inet_ntop
 
 _FOLLOWER = 0
 """PySyncObj's constant for the follower state."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import socket
 
 import pysyncobj.config
 import pysyncobj.fast_queue
@@ -97,3 +98,7 @@ def test_pickle_is_disabled() -> None:
 def test_unused_feature_is_disabled(method: str) -> None:
     with pytest.raises(SafetyViolationError):
         getattr(Engine, method)(None, 0)
+
+
+def test_import_leaves_the_socket_module_usable() -> None:
+    assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
