@@ -120,9 +120,14 @@ async def _use_outdated_certificate(operator: Operator, thief: Thief, state: Sna
         await _expect_refusals(operator, _member_requests(operator, thief), managers)
 
 
+def forged_token(token: str) -> str:
+    """Return a well-formed join token that differs from `token` in its last character."""
+    return token[:-1] + ("1" if token.endswith("0") else "0")
+
+
 async def guess_token(operator: Operator) -> None:
     token = (await operator.call("GET", "/swarm")).text("JoinTokens.Manager")
-    await expect_rejected_token(operator, token[:-1] + ("1" if token.endswith("0") else "0"))
+    await expect_rejected_token(operator, forged_token(token))
 
 
 async def expect_rejected_token(operator: Operator, token: str) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.random_faults.observations import latest_state
+from tests.simulation.simulator.random_faults.workloads.intruders import forged_token
 from tests.simulation.simulator.random_faults.workloads.operator import (
     NODE_IS_GONE,
     FaultError,
@@ -131,9 +132,8 @@ async def join(operator: Operator, machine: Machine, role: str) -> None:
             return True
         await leave(operator, machine)
         token = (await operator.call("GET", "/swarm")).text(f"JoinTokens.{role}")
-        forged = token[:-1] + ("1" if token.endswith("0") else "0")
         with operator.involving_all_nodes():  # a wrong clock makes certificates invalid
-            await expect_refusal(send(forged), "token")
+            await expect_refusal(send(forged_token(token)), "token")
             with allowing("token"):  # it has been rotated meanwhile
                 await send(token)
         return False
