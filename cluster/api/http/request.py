@@ -14,6 +14,7 @@ from aiohttp import http_exceptions, web
 
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.node_context import LocalState
+from cluster.api.backend.starting import wait_while_starting
 from cluster.api.docker_json.fields import UINT64_MAX, Json, decode_object_untrusted
 from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.api.http.errors import (
@@ -176,9 +177,12 @@ async def fresh_snapshot(backend: ClusterStore) -> Snapshot:
     try:
         snapshot = await backend.fresh_snapshot()
     except UnavailableError as error:
-        if backend.membership().state is LocalState.PENDING:  # the membership is restarting
-            return await fresh_snapshot(backend)
-        raise UnavailableError(NO_LEADER) from error
+        membership = backend.membership()
+        is_restarting = membership.is_starting or membership.state is LocalState.PENDING
+        if not is_restarting:
+            raise UnavailableError(NO_LEADER) from error
+        await wait_while_starting(backend)  # the node may then have another role
+        return await fresh_snapshot(backend)
     check_premises(snapshot, FENCE.get())
     return snapshot
 

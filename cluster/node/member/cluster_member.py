@@ -256,7 +256,8 @@ class ClusterMember:
     @property
     def is_starting(self) -> bool:
         """Whether the components are about to restart, or are likely to finish loading soon."""
-        if self.requests.is_finishing:
+        has_left_raft = self.manager is not None and self.manager.raft.was_removed
+        if self.requests.is_finishing or has_left_raft:
             return True
         began_at = self._created_at
         if self._supervisor is not None:

@@ -99,8 +99,8 @@ def test_intruders_are_refused_by_the_checks_that_they_attack(world: World) -> N
     workloads = Run(world, machines).workloads
     operator = workloads.operator
     world.run(intruders.guess_token(operator), workloads.thieves.exceed_worker_role(operator))
-    world.run(operator.remove("/nodes/w1?force=true"))
     world.run(operator.update("/nodes/m2", {"Role": "worker"}))
+    world.run(operator.remove("/nodes/w1?force=true"))
     world.wait_until("m2 is a worker", lambda: not m2.is_manager)
     world.run(workloads.thieves.use_outdated_certificates(operator))
 

@@ -10,6 +10,8 @@ from contextlib import contextmanager
 
 import aiohttp
 
+from cluster.api.backend.starting import START_WAIT_S
+from cluster.api.http.errors import NOT_A_MANAGER
 from cluster.client.json_object import decode
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from tests.e2e.lab import managers
@@ -248,3 +250,27 @@ def test_manager_blames_no_node_before_its_gossip_has_started(world: World) -> N
     for _ in range(300):
         time.sleep(0.005)
         assert [it.text for it in manager.problems() if it.subject != "node m2"] == []
+
+
+@simulated
+def test_manager_that_is_being_demoted_does_not_report_a_lost_quorum(world: World) -> None:
+    """Its open reads get no response from the leader once it has been removed from Raft."""
+    m1, m2 = world.form_cluster(2, 0)
+    api = SimulatedNode(m1).api
+
+    async def demote_and_read(pause_s: float) -> None:
+        async with connect(m1) as leader, connect(m2) as demoted:
+            node = decode(await (await leader.get("/nodes/m2")).read())
+            spec = node.fields("Spec") | {"Role": "worker"}
+            await leader.post(f"/nodes/m2/update?version={node.get('Version.Index')}", json=spec)
+            await asyncio.sleep(pause_s)
+            response = await demoted.get("/nodes", raise_for_status=False)
+            assert response.ok or NOT_A_MANAGER in await response.text(), await response.text()
+
+    for delay_s, pause_s in itertools.product((0.0, 0.1), (0.0, 0.001, 0.002, 0.005, 0.05, 0.3)):
+        with world.impairment(m2, loss=0, delay_s=delay_s):
+            world.run(demote_and_read(pause_s))
+        world.wait_until("m2 is a worker", lambda: not m2.is_manager)
+        api.update("nodes", "m2", Role="manager")
+        world.wait_until("m2 is a manager", lambda: managers(api) == {"m1", "m2"})
+        time.sleep(START_WAIT_S)
