@@ -409,16 +409,27 @@ class StatefulPlacement:
         start with empty volumes.
         """
         has_one_of_its_slot = any(it.slot == task.slot for it in bindings)
+        surplus_slot = self._surplus_slot(task, bindings)
         inherited: list[VolumeBinding] = []
         for binding in bindings:
             # A restore is recorded for slot 1, and may follow a release of this slot's old copy.
             is_wanted = binding.service == RESTORED or not has_one_of_its_slot
             is_spare = is_wanted and _has_no_heir(binding, task, mount)
-            is_of_slot = binding.slot == task.slot or is_spare
+            is_of_slot = binding.slot in (task.slot, surplus_slot) or is_spare
             is_free = self._is_ownerless(binding) and not binding.is_released
             if is_of_slot and is_free and not self._belongs_to_sibling(binding, task, bindings):
                 inherited.append(binding)
         return inherited
+
+    def _surplus_slot(self, task: Task, bindings: list[VolumeBinding]) -> int | None:
+        """Return the old slot that the first replica takes over if no replica has an old number.
+
+        For example, `data-3` may have belonged to slot 3 alone, and now be mounted by two replicas.
+        """
+        old_slots = [it.slot for it in bindings if it.slot and self._is_ownerless(it)]
+        lowest = min(old_slots, default=0)
+        is_surplus = lowest > self._replicas.get(task.service_name, 0)
+        return lowest if is_surplus and task.slot == 1 else None
 
     def _followed(
         self, task: Task, mount: Mount, service: Service, bindings: list[VolumeBinding]

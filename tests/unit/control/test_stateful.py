@@ -195,6 +195,7 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
         ("volumes=d2", "volumes=d{{.Task.Slot}} replicas=2", "pg.2"),
         ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2", "pg.1"),
         ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2 replicas=2", "pg.2"),
+        ("volumes=d{{.Task.Slot}} replicas=3", "volumes=d3 replicas=2", "pg.1"),
     ],
 )
 def test_volume_is_inherited_if_a_template_moves_it_to_another_slot(
