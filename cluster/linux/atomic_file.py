@@ -30,18 +30,28 @@ def write_private(path: Path, content: bytes) -> None:
 
 @contextmanager
 def replacing(path: Path) -> Generator[IO[bytes]]:
-    """Yield a new file with mode 0600, which replaces `path` unless the block fails.
-
-    Its temporary name is random, because other files in the directory belong to the user.
-    """
-    partial = path.with_name(f".hivewire-{os.urandom(8).hex()}.partial")
-    try:
+    """Yield a new file with mode 0600, which replaces `path` unless the block fails."""
+    with temporary_sibling(path) as partial:
         with open(partial, "xb", opener=open_regular) as file:
             yield file
         _move(partial, path)
+
+
+@contextmanager
+def temporary_sibling(path: Path) -> Generator[Path]:
+    """Yield an unused path next to `path`, and delete the file that the block leaves there.
+
+    Its name is random, because other files in the directory belong to the user. An `OSError` about
+    it names `path` instead.
+    """
+    partial = path.with_name(f".hivewire-{os.urandom(8).hex()}.partial")
+    try:
+        yield partial
     except OSError as error:
         if error.filename == str(partial):
             error.filename = str(path)
+        if error.filename2 == str(partial):
+            error.filename2 = str(path)
         raise
     finally:
         with suppress(OSError):

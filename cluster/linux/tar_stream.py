@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO, cast
 
-from cluster.linux.atomic_file import open_regular, replacing
+from cluster.linux.atomic_file import open_regular, replacing, temporary_sibling
 from cluster.linux.tar_header import StrictHeader
 
 PIECE_BYTES = 64 * 1024
@@ -142,12 +142,14 @@ def _make(
         with replacing(path) as file:
             shutil.copyfileobj(cast("IO[bytes]", archive.extractfile(entry)), file)
     else:
-        path.unlink(missing_ok=True)
-        if entry.islnk():
-            os.link(destination.place(entry.linkname), path, follow_symlinks=False)
-            return
-        path.symlink_to(entry.linkname)
-    _set_attributes(path, entry, destination)
+        with temporary_sibling(path) as link:
+            if entry.islnk():
+                os.link(destination.place(entry.linkname), link, follow_symlinks=False)
+            else:
+                link.symlink_to(entry.linkname)
+            link.replace(path)
+    if not entry.islnk():  # a hard link shares the attributes of its target
+        _set_attributes(path, entry, destination)
 
 
 def _set_attributes(path: Path, entry: tarfile.TarInfo, destination: Destination) -> None:

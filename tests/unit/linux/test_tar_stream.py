@@ -101,6 +101,28 @@ def test_cut_stream_keeps_the_previous_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
+@pytest.mark.parametrize(
+    ("kind", "target"),
+    [
+        (LNKTYPE, "missing"),
+        (LNKTYPE, "../outside"),
+        (LNKTYPE, "kept"),  # GNU tar writes this for a file that is listed twice
+        (SYMTYPE, ""),
+    ],
+)
+def test_link_that_cannot_be_made_keeps_the_previous_file(
+    tmp_path: Path, kind: bytes, target: str
+) -> None:
+    (tmp_path / "kept").write_text("rows")
+    entry = tarfile.TarInfo("kept")
+    entry.type, entry.linkname = kind, target
+    with suppress(OSError):
+        unpack_untrusted(
+            io.BytesIO(entry.tobuf() + bytes(1024)), Destination(tmp_path, ".", tmp_path)
+        )
+    assert {it.name: it.read_text() for it in tmp_path.iterdir()} == {"kept": "rows"}
+
+
 def test_damaged_header_is_not_the_end_of_the_stream(tmp_path: Path) -> None:
     stream = io.BytesIO(tarfile.TarInfo("a").tobuf() + b"?" * 1024)
     with pytest.raises(OSError, match="invalid tar archive"):
