@@ -18,8 +18,8 @@ from dataclasses import replace
 from cluster.api.admission.retired_secrets import retired_by
 from cluster.api.docker_json.container_spec import with_file
 from cluster.control.slots import has_completed
-from cluster.model.errors import FailedPreconditionError
-from cluster.model.ids import FileId
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
+from cluster.model.ids import FileId, ServiceId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig
 from cluster.model.service import Service, ServiceSpec
@@ -37,6 +37,30 @@ def next_revision(snapshot: Snapshot, kind: FileKind, name: str) -> int:
         name: Its name, without a revision suffix.
     """
     return 1 + max((file.revision for file in versions_of(snapshot.files, kind, name)), default=0)
+
+
+def check_reference_names(spec: ServiceSpec, service_id: ServiceId, snapshot: Snapshot) -> None:
+    """Check that a service's next spec gives each secret and config its own name, as Swarm does.
+
+    Retired values follow names, so they would miss a reference under another name. References that
+    the service already has are not checked.
+
+    Raises:
+        InvalidArgumentError: If a name belongs to no version of the object with that ID.
+    """
+    service = snapshot.services.get(service_id)
+    stored = (service.spec, service.previous_spec) if service else ()
+    known = [it for old in stored if old for it in (*old.task.secrets, *old.task.configs)]
+    for reference in (*spec.task.secrets, *spec.task.configs):
+        file = snapshot.files.get(reference.id)
+        if file is None or reference in known:
+            continue
+        name = file.replaced or file.name
+        if reference.name.partition("@")[0] != name:
+            raise InvalidArgumentError(
+                f"invalid {file.kind} name {reference.name!r}: expected {name!r}, which is the "
+                f"name of {file.kind} {file.id}"
+            )
 
 
 def users(snapshot: Snapshot, file: SecretOrConfig, stack: str | None = None) -> list[Service]:

@@ -12,6 +12,7 @@ from cluster.api.admission.egress_checks import check_egress, check_running_task
 from cluster.api.admission.hostnames import certificate_warnings, check_hostnames
 from cluster.api.admission.http_routing import routing_warnings
 from cluster.api.admission.port_checks import check_reachable, port_warnings
+from cluster.api.admission.rotation import check_reference_names
 from cluster.api.admission.service_warnings import (
     access_warnings,
     capability_warnings,
@@ -272,6 +273,7 @@ def check_spec(
     parse_constraints(spec.task.placement.constraints)
     check_label_requirements(spec, has_overlay=bool(spec.task.networks))
     check_egress(spec)
+    check_reference_names(spec, service_id, snapshot)
     for other in snapshot.services.values():
         if is_same_name(other.spec.name, spec.name) and other.id != service_id:
             raise ConflictError(

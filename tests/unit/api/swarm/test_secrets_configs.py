@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from base64 import b64encode, urlsafe_b64encode
+from dataclasses import replace
 
 import pytest
 
+from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.model.label_names import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.secret_config import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from cluster.model.stack.release import PEERS_HEADER
+from cluster.state.changes import PutService
+from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import SERIAL_JOB, Caller, call_with, container, filters, update
 
 GOLANG = {"Name": "golang"}
@@ -184,6 +188,7 @@ async def test_invalid_references_are_rejected(api: Caller) -> None:
         ([reference("Secret", key, "key"), reference("Secret", key, "other", "key")],
          "secret references 'key' and 'other' have a conflicting target: 'key'"),
         ([{"SecretID": key, "SecretName": "key"}], "invalid file target name provided"),
+        ([reference("Secret", key, "other")], "invalid secret name 'other': expected 'key'"),
         ([{"SecretName": "key"}], "malformed secret reference"),
         ([{**reference("Secret", key, "key"), "File": {"Name": "key", "UID": "bin"}}],
          "'bin': expected a numeric user"),
@@ -222,11 +227,28 @@ async def test_rotation_updates_only_the_services_that_use_the_object(
         body = container(**{f"{used_kind.title()}s": references})
         return str((await api.post("/services/create", {**body, "Name": name}, 201))["ID"])
 
-    user = await start("by-id", kind, "key", "alias")
+    user = await start("by-id", kind, "key", "key@1")  # as after a rollback to that version
     await start("other-name", kind, "page", "page")
     await start("other-kind", other, "key", "key")
     answer = await api.post(f"/hivewire/{kind}s/key/replace", {"Data": "Mg=="})
     assert answer["Services"] == [user]
+
+
+async def test_stored_reference_under_another_name_blocks_no_update_or_rollback(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    """Release 0.5.0 did not check the name."""
+    key = await create(api, "secret", "key")
+    await api.post("/services/create", container(Secrets=[reference("Secret", key, "key")]), 201)
+    aliased = container(Secrets=[reference("Secret", key, "alias")])
+    (service,) = backend.snapshot().services.values()
+    stored = replace(service, spec=read_service_spec(aliased))
+    await backend.commit([PutService(stored, expect=service.meta.version)])
+
+    await update(api, {**aliased, "Labels": {"a": "b"}})
+    await update(api, container())
+    await update(api, container(), rollback="previous")
+    assert backend.snapshot().services[service.id].spec.task.secrets == stored.spec.task.secrets
 
 
 async def test_service_update_leaves_its_secret_unchanged(api: Caller) -> None:
