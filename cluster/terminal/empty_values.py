@@ -28,6 +28,7 @@ _DEFAULT_AS_IN_DOCKER = ("--advertise-addr", "--data-path-addr", "--format", "--
 _PASSED_TO_A_TASK = ("command",)
 MAY_BE_EMPTY = frozenset((*_CLEAR_A_SETTING, *_DEFAULT_AS_IN_DOCKER, *_PASSED_TO_A_TASK))
 """Names of options and arguments, in every command that has them."""
+EMPTY_VALUE = "the value is empty: check the variables in the command"
 
 
 def reject_empty_values(
@@ -44,8 +45,7 @@ def reject_empty_values(
     for parameter in command.params:
         is_empty = "" in _as_sequence(values.get(parameter.name or ""))
         if is_empty and MAY_BE_EMPTY.isdisjoint(parameter.opts):
-            message = "the value is empty: check the variables in the command"
-            raise click.BadParameter(message, param_hint=parameter.get_error_hint(context))
+            raise click.BadParameter(EMPTY_VALUE, param_hint=parameter.get_error_hint(context))
     if isinstance(command, click.Group) and rest and rest[0] in command.commands:
         reject_empty_values(command.commands[rest[0]], context, rest[1:])
 

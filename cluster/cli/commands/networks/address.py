@@ -7,6 +7,7 @@ import click
 from cluster.client.api import segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
+from cluster.terminal.empty_values import EMPTY_VALUE
 from cluster.terminal.options import client, format_option
 from cluster.terminal.output import Row, Table, echo, show, show_objects
 
@@ -101,7 +102,7 @@ def remove(*, addresses: tuple[str, ...]) -> None:
 def _split(arguments: tuple[str, ...]) -> list[str]:
     addresses = [text for argument in arguments for text in argument.split(",")]
     if "" in addresses:
-        raise click.BadParameter("the value is empty: check the variables in the command")
+        raise click.BadParameter(EMPTY_VALUE)
     return addresses
 
 
