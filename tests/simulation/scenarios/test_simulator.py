@@ -93,8 +93,7 @@ def lose_a_worker(world: World) -> None:
     (second,) = world.wait_until("the task is replaced", lambda: _tasks(w1, "web"))
     w1.power_off()
     world.wait_until("m1 notices", m1.problems)
-    world.fail(f"{second} replaced {first[:12]}")
-    time.sleep(1)
+    world.fail(f"{second} replaced {first[:12]}")  # it counts without a further wait
 
 
 def _tasks(machine: Machine, service: str) -> list[str]:

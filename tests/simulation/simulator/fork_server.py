@@ -35,6 +35,7 @@ def run(request: Request, root: Path) -> Result:
     world, failure = World(request.seed, root), ""
     try:
         getattr(found, "scenario", found)(world)
+        world.loop.raise_failure()  # one that was recorded after the scenario's last wait
     except BaseException as error:  # noqa: BLE001  (pytest's failures are no `Exception`)
         failure = variables_at(error) + traceback.format_exc().rstrip()
     digest = world.timeline.digest

@@ -97,9 +97,13 @@ class Loop(asyncio.SelectorEventLoop):
             self.run_forever()
             # Scenarios may call methods of a daemon that read the loop's clock.
             asyncio._set_running_loop(self)  # pyright: ignore[reportPrivateUsage]
+        self.raise_failure()
+        return bool(condition())
+
+    def raise_failure(self) -> None:
+        """Raise the first failure that a callback or a background task has recorded, if any."""
         if self.failure is not None:
             raise self.failure
-        return bool(condition())
 
     def open_descriptor(self, file: File) -> int:
         """Return a new descriptor, which belongs to the running process."""
