@@ -27,6 +27,10 @@ class Importers:
                 for module in _used_modules(path.read_text(errors="replace"), _module(file)):
                     self._by_module[module].add(file)
 
+    def direct(self, file: str) -> set[str]:
+        """Return the files that import a module themselves. It may belong to the product."""
+        return set(self._by_module[_module(file)])
+
     def of(self, file: str) -> set[str]:
         """Return the file, and all files that depend on it."""
         found = {file}

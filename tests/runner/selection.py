@@ -9,7 +9,7 @@ A changed file selects the tests of every rule that applies to it:
 
 If none applies, it selects the nearest directory above it that has tests. Outside `tests/`, that is
 all of them. A data file in `tests/` also selects the importers of the modules beside it that
-name it.
+name it. A module of the product also selects the unit tests that import it, unless they are many.
 """
 
 from __future__ import annotations
@@ -67,11 +67,19 @@ TABLE = {
 _SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")
 _CITING_TESTS = (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_mutations.py")
 """These fail if the manual or a listed mutation names a test that no longer exists."""
+_PRODUCT = ("cluster", "dataplane", "gossip")
+IMPORTERS_MAX = 8
+"""A module that more tests of other packages import is their tool, rather than their subject."""
 CONVENTION_TESTS = (
+    f"{_UNIT}/test_advice.py",
     f"{_UNIT}/test_class_sizes.py",
+    f"{_UNIT}/test_docs.py",
     f"{_UNIT}/test_message_matching.py",
     f"{_UNIT}/test_mutation_records.py",
+    f"{_UNIT}/test_reference.py",
+    f"{_UNIT}/test_remedies.py",
     f"{_UNIT}/test_structure.py",
+    f"{_UNIT}/test_troubleshooting.py",
 )
 """These read the source code, like linters, so any changed Python file selects them."""
 
@@ -106,6 +114,9 @@ def select(checkout: Path, paths: Iterable[str]) -> list[Selection]:
             found["no rule"] = _nearest_tests(path, tests)
             users = {user for it in _readers(checkout, path) for user in importers.of(it)}
             found["readers"] = _dependent_tests(users, tests) - found["no rule"]
+        if path.endswith(".py") and matches(path, _PRODUCT):
+            others = matching(importers.direct(path) & tests, [_UNIT]).difference(*found.values())
+            found["importers"] = others if len(others) <= IMPORTERS_MAX else set()
         for reason, files in found.items():
             if files:
                 selections.append(Selection(path, reason, frozenset(files)))

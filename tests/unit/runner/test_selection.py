@@ -8,7 +8,7 @@ import pytest
 
 from tests.runner.files import CHECKOUT, MAIN_SUITES, find_tests, matching
 from tests.runner.linters import linter_jobs
-from tests.runner.selection import CONVENTION_TESTS, TABLE, select
+from tests.runner.selection import CONVENTION_TESTS, IMPORTERS_MAX, TABLE, select
 from tests.unit.runner.repositories import write_files
 
 STORE = "tests/unit/store/test_a.py"
@@ -63,6 +63,16 @@ HELPERS = {
 def test_change_selects_its_tests(tmp_path: Path, path: str, expected: set[str]) -> None:
     write_files(tmp_path, TESTS | HELPERS)
     assert {test for selection in select(tmp_path, [path]) for test in selection.tests} == expected
+
+
+@pytest.mark.parametrize("count", [1, IMPORTERS_MAX, IMPORTERS_MAX + 1])
+def test_module_selects_the_few_unit_tests_that_import_it(tmp_path: Path, count: int) -> None:
+    importers = {f"tests/unit/node/test_{number}.py" for number in range(count)}
+    sources = dict.fromkeys([*importers, STORE, E2E], "from cluster.store import keys")
+    write_files(tmp_path, sources | {STATE: "from cluster.store.other import Other"})
+    selections = select(tmp_path, ["cluster/store/keys.py"])
+    expected = {STORE, *importers} if count <= IMPORTERS_MAX else {STORE}
+    assert {test for selection in selections for test in selection.tests} == expected
 
 
 def test_data_file_selects_the_tests_of_the_helper_that_reads_it(tmp_path: Path) -> None:
