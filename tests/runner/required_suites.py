@@ -18,7 +18,7 @@ REQUIRED_SUITES = {
     "test-compose-life-cycle": ("cluster/runtime/oci.py", "cluster/runtime/prepare.py"),
     "test-dns-comparison": ("dataplane/dns",),
     "test-examples": ("deploy/examples",),
-    "test-fresh": ("Makefile", "deploy/requirements*", "deploy/setup"),
+    "test-fresh": ("Makefile", "deploy/requirements*", "deploy/setup", "tests/system/fresh"),
     "test-guests": ("cluster/cli/guests", "cluster/plugins", "dataplane/kernel/guests"),
     "test-host-comparison": ("dataplane/kernel/host",),
     "test-injected-faults": ("cluster/control/problems.py", "cluster/node/doctor"),
