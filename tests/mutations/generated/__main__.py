@@ -107,6 +107,8 @@ def main() -> int:
         with tempfile.TemporaryDirectory(prefix="mutants-") as directory:
             Path(directory).chmod(0o755)
             copy, mutants = _select(Path(directory), options)
+            if not mutants:  # a change need not have any, but a name was probably a mistake
+                parser.exit(2 if options.names else 0, "no mutants: nothing was checked\n")
             findings = _judge(copy, mutants, options)
     except (ValueError, NoBaseError, ServerEndedError) as error:
         parser.exit(2, f"{error}\n")

@@ -23,8 +23,11 @@ def modules_at(root: Path, paths: Iterable[str]) -> list[str]:
     """
     modules: list[str] = []
     for path in map(Path, paths):
-        found = sorted((root / path).rglob("*.py")) or list(root.glob(str(path.with_suffix(".py"))))
-        if not found or path.parts[0] not in PACKAGES:
+        found: list[Path] = []
+        if path.parts and path.parts[0] in PACKAGES:
+            found += (root / path).rglob("*.py")
+            found = sorted(found or root.glob(str(path.with_suffix(".py"))))
+        if not found:
             raise ValueError(f"invalid name '{path}': expected a path such as cluster/store")
         modules += [str(it.relative_to(root)) for it in found]
     return list(dict.fromkeys(modules))
