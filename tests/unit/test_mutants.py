@@ -11,7 +11,7 @@ import pytest
 
 from tests.mutations.catalog import ROOT
 from tests.mutations.generated import catalog
-from tests.mutations.generated.campaign import Campaign, Verdict
+from tests.mutations.generated.campaign import Campaign, Verdict, digest_of_test
 from tests.mutations.generated.client import MutatedCopy
 from tests.mutations.generated.journal import Journal
 from tests.mutations.generated.operators import rewrite
@@ -47,6 +47,23 @@ def test_record_becomes_stale_only_with_its_own_code(tmp_path: Path) -> None:
     assert catalog.stale_equivalents(tmp_path, records) == []
     (tmp_path / "sample.py").write_text("def load(): flush()\ndef save():\n  write()\n")
     assert catalog.stale_equivalents(tmp_path, records) == ["sample.py save: delete `flush()`"]
+
+
+@pytest.mark.parametrize("name", ["a.py::test_a", "a.py::test_a[x::y]"])
+def test_result_becomes_stale_with_its_test_or_a_helper_but_not_with_another_test(
+    name: str,
+) -> None:
+    source = "def helper():\n    return 1\n\n\ndef test_a():\n    assert helper()\n"
+    before = digest_of_test(name, source)
+    assert digest_of_test(name, f"{source}\n\n@mark\ndef test_b():\n    pass\n") == before
+    assert digest_of_test(name, source.replace("return 1", "return 2")) != before
+    assert digest_of_test(name, source.replace("assert ", "")) != before
+
+
+@pytest.mark.parametrize("name", [".", "", "tests", "cluster/none"])
+def test_name_outside_the_product_is_rejected(name: str) -> None:
+    with pytest.raises(ValueError, match="invalid name"):
+        catalog.modules_at(ROOT, [name])
 
 
 def test_changed_lines_include_uncommitted_and_untracked_code(tmp_path: Path) -> None:

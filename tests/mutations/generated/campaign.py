@@ -17,6 +17,7 @@ from tests.mutations.generated.operators import Mutant, digest
 from tests.mutations.workspace import Outcome
 
 _SURVEY_LIMIT_S = 120.0
+_TEST = re.compile(r"(?m)^(async )?def test_")
 _LIMIT_BASE_S = 4.0
 """A test may need this long for fixtures and imports that it shared with others in the survey."""
 _LIMIT_FACTOR = 4
@@ -122,7 +123,7 @@ class Campaign:
         tests = [
             Test(
                 name=it.test,
-                id=_test_id(it.test, source),
+                id=digest_of_test(it.test, source),
                 cost_s=round(it.cost_s, 4),
                 reached=frozenset(ids[number] for number in it.reached),
             )
@@ -233,16 +234,12 @@ class Campaign:
         return Finding(mutant, Verdict.SURVIVED, f"{len(passed)} of {len(reaching)} tests ran")
 
 
-def _test_id(name: str, source: str) -> str:
-    """Return a digest of a test's name and function, or of its whole file if that is not found.
-
-    The whole file also counts for a case such as `test_x[spec0]`, whose name omits its values.
-    """
-    if name.endswith("]"):
-        return digest(name + source)
-    function = name.rpartition("::")[2]
-    found = re.search(rf"def {re.escape(function)}\(.*?(?=\n\n\n|\n\Z)", source, re.DOTALL)
-    return digest(name + (source if found is None else found[0]))
+def digest_of_test(name: str, source: str) -> str:
+    """Return a digest of a test's name and of its file, without the file's other tests."""
+    function = name.partition("[")[0].rpartition("::")[2]
+    definitions = source.rstrip().split("\n\n\n")
+    relevant = (it for it in definitions if f"def {function}(" in it or not _TEST.search(it))
+    return digest(name + "".join(relevant))
 
 
 def _request(tests: Sequence[Test], mutant: Mutant | None = None) -> Request:

@@ -1,6 +1,7 @@
 """Keeps every result as soon as it is known, so that another run can continue from there.
 
-A result holds for as long as the functions of the mutant and of the test are unchanged.
+A result holds for as long as the mutant's function, the test, and the helpers in the test's file
+are unchanged.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ class Test(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         name: Its node ID.
-        id: A digest of its name and its function.
+        id: A digest of its name, its function and the helpers in its file.
         cost_s: Its duration on an idle host.
         reached: The IDs of the mutants that would change its run.
     """
