@@ -35,4 +35,5 @@ def aliases_of(path: str, mountinfo: str) -> list[str]:
 
 
 def _join(directory: str, rest: str) -> str:
-    return f"{directory.rstrip('/')}{rest}" or "/"
+    """Return a normalized path. With a trailing slash, a path would count as its own alias."""
+    return f"{directory.rstrip('/')}{rest}".rstrip("/") or "/"

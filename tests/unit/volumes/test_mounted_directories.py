@@ -15,7 +15,7 @@ from cluster.aio.task_group import TaskGroup
 from cluster.linux import syscalls
 from cluster.linux.mount_table import MountEntry
 from cluster.model.container import Mount, MountKind
-from cluster.model.errors import ConflictError, FailedPreconditionError
+from cluster.model.errors import ConflictError, FailedPreconditionError, ForbiddenError
 from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes import task_disks
@@ -93,6 +93,17 @@ async def test_users_of_the_disk_of_all_volumes_are_found_without_the_catalog(
     save_mounts(task, await mounts.prepare("task", [volume], ImageFiles()))
     (tmp_path / "volumes.json").write_text("damaged")
     assert Catalog(tmp_path, lambda: 1.0).users("db") == ["task"]
+
+
+async def test_private_directory_is_hidden_if_it_is_a_disk_of_its_own(
+    store: VolumeStore, tmp_path: Path
+) -> None:
+    state = mount_disk(tmp_path / "state")
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=[state])
+    (point,) = await mounts.prepare("task", [Mount(MountKind.BIND, "/host", "/")], ImageFiles())
+    assert point.hidden == (str(state),)
+    with pytest.raises(ForbiddenError, match="private to the hivewire daemon"):
+        await mounts.prepare("task", [Mount(MountKind.BIND, "/state", str(state))], ImageFiles())
 
 
 async def test_removal_spares_the_files_of_a_mount_in_the_volume(

@@ -29,3 +29,17 @@ def test_each_mount_that_exposes_directory_is_an_alias(
     mounts: list[str], expected: list[str]
 ) -> None:
     assert aliases_of("/var/lib/hivewire", "\n".join(mounts)) == ["/var/lib/hivewire", *expected]
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        ("8:1 / /", []),
+        ("8:2 / /mnt", ["/mnt"]),
+        ("8:2 /raft /mnt", ["/mnt"]),
+        ("8:2 / /", ["/"]),
+    ],
+)
+def test_top_of_a_disk_has_each_alias_once(other: str, expected: list[str]) -> None:
+    mountinfo = f"{VAR}\n30 22 {other} rw - ext4 /dev/sda rw"
+    assert aliases_of("/var", mountinfo) == ["/var", *expected]
