@@ -50,8 +50,6 @@ def temporary_sibling(path: Path) -> Generator[Path]:
     except OSError as error:
         if error.filename == str(partial):
             error.filename = str(path)
-        if error.filename2 == str(partial):
-            error.filename2 = str(path)
         raise
     finally:
         with suppress(OSError):

@@ -142,14 +142,22 @@ def _make(
         with replacing(path) as file:
             shutil.copyfileobj(cast("IO[bytes]", archive.extractfile(entry)), file)
     else:
+        _link(entry, path, destination)
+    if not entry.islnk():  # a hard link shares the attributes of its target
+        _set_attributes(path, entry, destination)
+
+
+def _link(entry: tarfile.TarInfo, path: Path, destination: Destination) -> None:
+    try:
         with temporary_sibling(path) as link:
             if entry.islnk():
                 os.link(destination.place(entry.linkname), link, follow_symlinks=False)
             else:
                 link.symlink_to(entry.linkname)
             link.replace(path)
-    if not entry.islnk():  # a hard link shares the attributes of its target
-        _set_attributes(path, entry, destination)
+    except OSError as error:  # its `filename` may be the link's target
+        message = f"failed to link to {entry.linkname!r}: {error.strerror}"
+        raise OSError(error.errno, message, str(path)) from error
 
 
 def _set_attributes(path: Path, entry: tarfile.TarInfo, destination: Destination) -> None:

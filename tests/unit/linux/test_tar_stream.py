@@ -18,6 +18,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from cluster.linux import syscalls
 from cluster.linux.tar_stream import PIECE_BYTES, Destination, pack, top_of, unpack_untrusted
 from tests.support.prerequisites import OTHER_USERS, requires
 
@@ -121,6 +122,29 @@ def test_link_that_cannot_be_made_keeps_the_previous_file(
             io.BytesIO(entry.tobuf() + bytes(1024)), Destination(tmp_path, ".", tmp_path)
         )
     assert {it.name: it.read_text() for it in tmp_path.iterdir()} == {"kept": "rows"}
+
+
+@pytest.mark.parametrize("kind", [LNKTYPE, SYMTYPE], ids=["hard", "symbolic"])
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [("read-only", errno.EROFS), ("mounted", errno.EBUSY), ("directory", errno.EISDIR)],
+)
+@pytest.mark.usefixtures("canary")
+def test_failed_link_is_reported_under_its_own_name_and_changes_nothing(
+    tmp_path: Path, kind: bytes, name: str, code: int
+) -> None:
+    (tmp_path / "directory").mkdir()
+    for file in ("target", "mounted"):
+        (tmp_path / file).write_text("rows")
+    syscalls.mount(str(tmp_path / "mounted"), str(tmp_path / "mounted"), "", syscalls.MS_BIND)
+    if code == errno.EROFS:
+        syscalls.mount(str(tmp_path), str(tmp_path), "", syscalls.MS_BIND)
+        syscalls.make_read_only(str(tmp_path))
+    before = {it: it.lstat().st_ino for it in tmp_path.iterdir()}
+    with pytest.raises(OSError, match="failed to link to 'target'") as raised:
+        unpack_untrusted(stream_of((name, kind, 0o777)), Destination(tmp_path, ".", tmp_path))
+    assert (raised.value.errno, raised.value.filename) == (code, str(tmp_path / name))
+    assert {it: it.lstat().st_ino for it in tmp_path.iterdir()} == before
 
 
 def test_damaged_header_is_not_the_end_of_the_stream(tmp_path: Path) -> None:
