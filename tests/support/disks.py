@@ -153,6 +153,12 @@ class SecondDisk:
         (device,) = self._loop_devices()
         Path(f"/sys/fs/ext4/{Path(device).name}/trigger_fs_error").write_text("test")
 
+    def corrupt(self, old: bytes, new: bytes) -> None:
+        """Overwrite the first `old` on the disk, behind the back of the page cache."""
+        syscalls.sync_file_system(str(self._outside(self._ext4)))
+        with self._image.open("r+b") as image:
+            os.pwrite(image.fileno(), new, image.read().index(old))
+
     def repair(self) -> None:
         """Unmount the disk, wait until nothing uses it, check it, and mount it again."""
         self.unmount()

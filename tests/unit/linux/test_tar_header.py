@@ -66,6 +66,14 @@ def test_slow_header_is_rejected_without_the_patch(
         read(tmp_path / "a.tar")
 
 
+def test_volume_archive_with_a_long_number_is_not_called_damaged_without_the_patch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tar_header, "IS_PATCHED", False)
+    with pytest.raises(ValueError, match="install its latest patch release"):
+        decode(archive_of(SLOW["digits"]))
+
+
 def test_honest_header_is_accepted_without_the_patch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tar_header, "IS_PATCHED", False)
     assert decode(archive_of(member("data/a", comment="1" * 20)))[1][0].name == "a"

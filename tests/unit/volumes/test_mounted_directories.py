@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, closing, nullcontext
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,7 +18,7 @@ from cluster.linux import syscalls
 from cluster.linux.mount_table import MountEntry
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError, FailedPreconditionError, ForbiddenError
-from cluster.model.faults import Fault, FaultBoard, FaultKind
+from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes import task_disks
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
@@ -215,6 +217,14 @@ def test_catalog_does_not_look_into_the_disk_of_one_volume(tmp_path: Path, is_li
     assert Catalog(tmp_path, lambda: 1.0).attach("second", [VolumeRequest("/data", "db")]) == held
 
 
+def test_volume_without_an_entry_does_not_take_its_age_from_its_own_disk(tmp_path: Path) -> None:
+    """That disk may hang."""
+    disk = mount_disk(tmp_path / "docker/volumes/db")
+    os.utime(disk, (5, 5))
+    os.utime(disk.parent, (7, 7))
+    assert Catalog(tmp_path, lambda: 1.0).volumes() == [Volume("db", created_at=7)]
+
+
 def test_volume_keeps_its_labels_while_its_own_disk_lacks_the_directory(tmp_path: Path) -> None:
     catalog = Catalog(tmp_path, lambda: 1.0)
     made = catalog.create("db", {"a": "b"}, {})
@@ -228,6 +238,31 @@ async def test_volume_is_created_on_the_disk_at_its_directory(
     disk = mount_disk(tmp_path / "docker/volumes/db")
     await store.create("db", {}, {})
     assert (disk / "_data").is_dir()
+
+
+async def test_volume_is_declared_again_while_its_file_system_fails(
+    store: VolumeStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = {"type": "nfs", "o": "addr=127.0.0.1", "device": ":/srv"}
+    volume = await store.create("files", {}, options)
+    stale = OSError(errno.ESTALE, "Stale file handle")
+    monkeypatch.setattr(store.storage, "call", AsyncMock(side_effect=stale))
+    assert await store.create("files", {}, options) == volume
+
+
+async def test_server_that_is_down_at_mount_time_is_a_fault_until_a_mount_succeeds(
+    store: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.volumes.store.run", AsyncMock(side_effect=["timed out", ""]))
+    options = (("type", "nfs"), ("o", "addr=127.0.0.1"), ("device", ":/srv"))
+    wanted = [Mount(MountKind.VOLUME, "/data", "files", driver_options=options)]
+    mounts = TaskMounts(store, socket=tmp_path / "api", private=())
+    with pytest.raises(FailedPreconditionError, match="failed to mount local volume files"):
+        await mounts.prepare("first", wanted, ImageFiles(), "db.1")
+    path = str(store.mount_point(await store.find("files")))
+    assert storage_fault(FaultKind.STORAGE_HUNG, path, "db") in await monitor_once(store.disks)
+    await mounts.prepare("second", wanted, ImageFiles(), "db.1")
+    assert not await monitor_once(store.disks)
 
 
 async def test_files_stay_while_a_mount_in_the_volume_cannot_be_detached(

@@ -27,6 +27,7 @@ from cluster.volumes.store import VolumeStore
 from tests.support.disks import SECOND_DISK, private_mounts, second_disk
 from tests.support.prerequisites import requires
 from tests.unit.polling import wait_until
+from tests.unit.volumes.archive_process import helper
 
 pytestmark = requires(SECOND_DISK)
 LAYOUTS = [
@@ -419,3 +420,11 @@ def test_server_that_is_down_at_mount_time_is_a_fault_of_the_service(
     daemon.monitor_until(*(faults if is_reported else ()))
     daemon.run(daemon.mounts.prepare("second", mounts, ImageFiles(), "db.1"))
     daemon.monitor_until()
+
+
+def test_digest_of_a_copy_shows_what_its_disk_has_stored(tmp_path: Path) -> None:
+    with private_mounts(), second_disk(tmp_path / "srv") as disk:
+        (disk.path / "file").write_bytes(b"intact rows")
+        intact = helper("digest", disk.path).stdout
+        disk.corrupt(b"intact rows", b"broken rows")
+        assert helper("digest", disk.path).stdout not in (intact, b"")
