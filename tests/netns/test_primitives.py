@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -295,6 +296,24 @@ def test_nft_context_is_freed_after_a_rejected_transaction(place: Path) -> None:
             is_open.append(Path("/proc/thread-self/fd/3").is_socket())
 
     netns.run_in_namespace(place, lambda: WatchedNft().run("delete table ip absent"))
+
+    assert is_open == [False]
+
+
+def test_context_of_an_owner_is_freed_if_its_first_transaction_is_rejected(place: Path) -> None:
+    """The flush guard tries again, so each attempt would leak one."""
+    is_open: list[bool] = []
+
+    class WatchedThread(ThreadPoolExecutor):
+        def __exit__(self, *_error: object) -> None:
+            is_open.append(self.submit(Path("/proc/thread-self/fd/3").is_socket).result())
+            self.shutdown()
+
+    with (
+        mock.patch("dataplane.kernel.rules.nftables.ThreadPoolExecutor", WatchedThread),
+        pytest.raises(NftError),
+    ):
+        netns.run_in_namespace(place, lambda: OwnerNft("delete table ip absent"))
 
     assert is_open == [False]
 

@@ -9,7 +9,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from contextvars import Context
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -19,6 +19,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from aiohttp import web
 
+from cluster.aio.task_group import TaskGroup
 from cluster.api.admin import users
 from cluster.api.admin.metrics import RequestStats
 from cluster.api.backend.node_context import Membership
@@ -51,6 +52,7 @@ from tests.fakes.backend import MemoryBackend, make_node
 from tests.fakes.consensus import LocalConsensus
 from tests.unit.cli.conftest import Shell
 from tests.unit.free_port import free_port
+from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
 
@@ -460,3 +462,56 @@ async def test_port_pauses_and_tries_again_when_it_has_no_descriptors(
     with closing(port), pytest.raises(ExceptionGroup):
         await port.run()
     assert asyncio.get_running_loop().time() == pytest.approx(len(errors) * ACCEPT_PAUSE_S)
+
+
+@asynccontextmanager
+async def request_to_own_port(
+    site: Site, request: bytes
+) -> AsyncGenerator[tuple[TcpPort, asyncio.StreamReader, web.BaseRequest]]:
+    """Send a request as ann, and yield it as a handler that never returns has received it."""
+    received = asyncio.Queue[web.BaseRequest]()
+    is_over = asyncio.Event()
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        received.put_nowait(request)
+        await is_over.wait()
+        return web.Response()
+
+    address = ("127.0.0.1", free_port())
+    context = ssl.create_default_context(cafile=site.home / "ann/ca.pem")
+    context.load_cert_chain(site.home / "ann/cert.pem", site.home / "ann/key.pem")
+    with closing(TcpPort(site.backend, web.Server(handle), address, ())) as port:
+        async with TaskGroup() as group:
+            running = group.create_task(port.run())
+            reader, writer = await asyncio.open_connection(*address, ssl=context)
+            writer.write(request)
+            yield port, reader, await received.get()
+            is_over.set()
+            writer.transport.abort()
+            running.cancel()
+
+
+async def test_connection_outlasts_the_listener(site: Site) -> None:
+    get = b"GET / HTTP/1.1\r\nHost: n1\r\n\r\n"
+    async with request_to_own_port(site, get) as (port, reader, request):
+        port.close()
+        await web.StreamResponse().prepare(request)
+        assert b"200 OK" in await reader.readline()
+
+
+@pytest.mark.parametrize("unread", ["request", "response"])
+async def test_stalled_handler_loses_its_connection_after_a_revocation(
+    site: Site, monkeypatch: pytest.MonkeyPatch, unread: str
+) -> None:
+    monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 0.01)
+    flood = bytes(16 * 2**20)  # more than all buffers hold
+    head = f"PUT / HTTP/1.1\r\nHost: n1\r\nContent-Length: {len(flood)}\r\n\r\n".encode()
+    async with request_to_own_port(site, head + flood * (unread == "request")) as (*_, request):
+        transport = request.transport
+        assert transport
+        if unread == "request":
+            await wait_until(lambda: not transport.is_reading(), timeout_s=3)
+        else:
+            transport.write(flood)
+        await site.shell.run("user", "rm", "ann")
+        await wait_until(lambda: request.transport is None, timeout_s=3)
