@@ -27,7 +27,8 @@ from cluster.consensus.storage.files import DiskDirectory
 from cluster.linux.confinement import helper_command
 from cluster.local.layout import Layout
 from cluster.node.storage import state_file
-from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
+from cluster.node.storage.bootstrap import data_key
+from cluster.node.storage.config import RAFT_DIRECTORY
 from cluster.node.storage.keystore import KeyStore
 from cluster.state.codec import encode_snapshot
 from cluster.state.snapshot import Snapshot

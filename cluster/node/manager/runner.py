@@ -48,11 +48,11 @@ from cluster.node.process import open_files
 from cluster.node.process.fd_limits import FdBudget
 from cluster.node.storage.bootstrap import (
     BOOTSTRAP_FILE,
-    RAFT_DIRECTORY,
     data_key,
     delete_bootstrap,
     load_bootstrap,
 )
+from cluster.node.storage.config import RAFT_DIRECTORY
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.snapshot import Snapshot

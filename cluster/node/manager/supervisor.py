@@ -25,7 +25,8 @@ from cluster.linux.damage import DamagedFileError
 from cluster.linux.file_tree import remove_tree
 from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.node.manager.runner import Manager
-from cluster.node.storage.bootstrap import RAFT_DIRECTORY, delete_manager_state
+from cluster.node.storage.bootstrap import delete_manager_state
+from cluster.node.storage.config import RAFT_DIRECTORY
 from cluster.node.storage.keystore import DATA_KEY
 
 logger = logging.getLogger(__name__)

@@ -24,6 +24,7 @@ from cluster.model.ids import ClusterId, Meta, NetworkId, new_id
 from cluster.model.network import ENCRYPTED_OPTION, INGRESS_NETWORK_NAME, Network, NetworkSpec
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.syntax.host_port import host_port
+from cluster.node.storage.config import RAFT_DIRECTORY
 from cluster.node.storage.keystore import DATA_KEY, KeyStore
 from cluster.state.changes import ABSENT, Change, PutCluster, PutNetwork, PutNode
 from cluster.state.codec import CorruptStateError, decode_changes, encode_changes
@@ -34,7 +35,6 @@ BOOTSTRAP_FILE = "bootstrap"
 
 Until then, it contains the only copy of the CA's private key.
 """
-RAFT_DIRECTORY = "raft"
 MANAGER_FILE = "manager"
 """Name of an empty file that proves that this node has Raft state, even if all of that is lost."""
 DATA_KEY_BYTES = 32

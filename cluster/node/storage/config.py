@@ -13,6 +13,7 @@ from cluster.model.generic_resources import GenericResource
 from cluster.model.node import GOSSIP_PORT
 from dataplane.proxy.routes import ProcessLimits
 
+RAFT_DIRECTORY = "raft"
 CONTROL_PORT = 2377
 
 
@@ -127,8 +128,9 @@ class NodeConfig:
     def private(self) -> tuple[Path, ...]:
         """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`.
 
-        They have no symlinks.
+        They have no symlinks. The Raft log and the images are listed separately, because they may
+        be on other disks.
         """
-        own = (self.data_root, self.run_root, self.api_socket)
+        own = (self.data_root, self.data_root / RAFT_DIRECTORY, self.run_root, self.api_socket)
         images = self.resolved_images or self.image_root.resolve()
         return (*(path.resolve() for path in own), images, *self.hidden)

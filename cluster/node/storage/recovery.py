@@ -33,7 +33,8 @@ from cluster.model.task import TaskState
 from cluster.model.volume import volume_name
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup
-from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
+from cluster.node.storage.bootstrap import data_key
+from cluster.node.storage.config import RAFT_DIRECTORY
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.state.changes import Change, PutCluster, PutNode, SetDesiredState, SetNodeState

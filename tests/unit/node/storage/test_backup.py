@@ -34,8 +34,8 @@ from cluster.model.volume import VolumeBinding
 from cluster.node.manager.backup_schedule import RETRY_S, keep_backups, name_of
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup, encrypt_backup, format_key, open_untrusted
-from cluster.node.storage.bootstrap import RAFT_DIRECTORY, data_key
-from cluster.node.storage.config import BackupPlan
+from cluster.node.storage.bootstrap import data_key
+from cluster.node.storage.config import RAFT_DIRECTORY, BackupPlan
 from cluster.node.storage.configured_paths import ConfiguredPaths
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.recovery import force_new_cluster, pause_if_volumes_are_missing, restore
