@@ -25,6 +25,7 @@ from cluster.runtime.shim.host_rootfs import other_disks
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
+from cluster.volumes.path_aliases import with_aliases
 
 _LOCAL_KINDS = frozenset({
     "autofs", "btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "nsfs", "overlay", "squashfs",
@@ -49,7 +50,7 @@ class HostTaskDriver:
         See `SupervisedRuntime` for the arguments.
         """
         self._storage = storage
-        self._hidden = tuple(hidden)
+        self._private = tuple(hidden)
         self._shared = tuple(shared)
         self._is_host_writable = is_host_writable
 
@@ -70,15 +71,21 @@ class HostTaskDriver:
             TaskRuntimeError: If the task cannot start as specified.
             StorageTimeoutError: If a file system that it needs hangs.
         """
-        unresponsive = () if run_spec.image == HOST_IMAGE else await self._hung_above(self._hidden)
-        arguments = (replace(run_spec, files=()), directory, self._hidden, unresponsive)
+        hidden = self._hidden_paths()
+        unresponsive = () if run_spec.image == HOST_IMAGE else await self._hung_above(hidden)
+        arguments = (replace(run_spec, files=()), directory, hidden, unresponsive)
         await self._storage.call_for(prepare.checked_paths(run_spec), _check, *arguments)
 
     async def unresponsive_mounts(self) -> tuple[str, ...]:
         """Return the mount points that hang, among those that a `host` task's root includes."""
-        with_programs, others = other_disks(read_mountinfo(), self._hidden)
+        hidden = self._hidden_paths()
+        with_programs, others = other_disks(read_mountinfo(), hidden)
         covered = others if is_in_user_namespace() else []
-        return await self._hung_above([*with_programs, *covered, *self._hidden, *self._shared])
+        return await self._hung_above([*with_programs, *covered, *hidden, *self._shared])
+
+    def _hidden_paths(self) -> tuple[str, ...]:
+        """Return the node's private paths, and their aliases through the current mounts."""
+        return tuple(with_aliases(self._private, read_mountinfo()))
 
     async def _hung_above(self, paths: Sequence[str]) -> tuple[str, ...]:
         """Probe the remote file systems on the way to `paths`, and return those that hang."""
@@ -119,7 +126,7 @@ class HostTaskDriver:
         launch.sandbox = str(sandbox) if sandbox else ""
         launch.root = root
         launch.layer = "" if changes_root else str(directory / prepare.LAYER)
-        launch.hidden = self._hidden
+        launch.hidden = self._hidden_paths()
         launch.shared = self._shared
         launch.homes = _rootless_homes()
         launch.mounts = prepare.shim_mounts(prepare.load_mounts(directory))

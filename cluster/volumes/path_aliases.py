@@ -5,7 +5,14 @@ The node's private files must be hidden from tasks under each of these paths.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cluster.linux.mount_table import is_in, parse_mounts
+
+
+def with_aliases(paths: Iterable[str], mountinfo: str) -> list[str]:
+    """Return the `aliases_of` all paths, sorted, so that a directory precedes its contents."""
+    return sorted({alias for path in paths for alias in aliases_of(path, mountinfo)})
 
 
 def aliases_of(path: str, mountinfo: str) -> list[str]:

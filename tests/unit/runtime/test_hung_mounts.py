@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -102,6 +102,23 @@ def test_hidden_path_on_a_hung_mount_stays_hidden(host: Host, tools: Path, hidde
     with host.disk.hung():
         assert host.run(f"test ! -e {NAS}/keys") == 0
         assert host.run(image=str(tools)) == 0
+        with pytest.raises(TaskRuntimeError, match="overlaps"):
+            host.run(image=str(NAS.parent))
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+def test_hidden_directory_is_hidden_at_the_source_of_its_bind_mount(
+    host: Host, *, is_hung: bool
+) -> None:
+    """An operator moves a data root to another disk like this."""
+    (NAS / "keys/key").touch()
+    data_root = host.state.with_name("data")
+    data_root.mkdir()
+    syscalls.mount(str(NAS / "keys"), str(data_root), "", syscalls.MS_BIND)
+    host.hidden = (data_root,)
+    host.probe_timeout_s = PROBE_TIMEOUT_S if is_hung else DEADLINE_S
+    with host.disk.hung() if is_hung else nullcontext():
+        assert host.run(f"test ! -e {NAS}/keys/key") == 0
         with pytest.raises(TaskRuntimeError, match="overlaps"):
             host.run(image=str(NAS.parent))
 
