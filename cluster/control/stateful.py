@@ -257,10 +257,13 @@ class StatefulPlacement:
         replicas = self._replicas.get(task.service_name, 0)
         nodes: set[NodeId] = set()
         for volume in written_volumes(task, settings):
-            for binding in self._bindings(volume).values():
+            bindings = list(self._bindings(volume).values())
+            surplus_slot = self._surplus_slot(task.service_name, bindings)
+            for binding in bindings:
                 is_own_service = binding.service == task.service_name
                 # One of the service's slots is about to take over from a removed service.
-                is_inherited = self._is_ownerless(binding) and binding.slot <= replicas
+                has_heir = binding.slot <= replicas or binding.slot == surplus_slot
+                is_inherited = self._is_ownerless(binding) and has_heir
                 is_other_slot = binding.slot not in (0, task.slot)
                 if (is_own_service or is_inherited) and is_other_slot and not binding.is_released:
                     nodes.add(binding.node)
@@ -409,7 +412,7 @@ class StatefulPlacement:
         start with empty volumes.
         """
         has_one_of_its_slot = any(it.slot == task.slot for it in bindings)
-        surplus_slot = self._surplus_slot(task, bindings)
+        surplus_slot = self._surplus_slot(task.service_name, bindings) if task.slot == 1 else None
         inherited: list[VolumeBinding] = []
         for binding in bindings:
             # A restore is recorded for slot 1, and may follow a release of this slot's old copy.
@@ -421,15 +424,14 @@ class StatefulPlacement:
                 inherited.append(binding)
         return inherited
 
-    def _surplus_slot(self, task: Task, bindings: list[VolumeBinding]) -> int | None:
+    def _surplus_slot(self, service: str, bindings: list[VolumeBinding]) -> int | None:
         """Return the old slot that the first replica takes over if no replica has an old number.
 
         For example, `data-3` may have belonged to slot 3 alone, and now be mounted by two replicas.
         """
         old_slots = [it.slot for it in bindings if it.slot and self._is_ownerless(it)]
         lowest = min(old_slots, default=0)
-        is_surplus = lowest > self._replicas.get(task.service_name, 0)
-        return lowest if is_surplus and task.slot == 1 else None
+        return lowest if lowest > self._replicas.get(service, 0) else None
 
     def _followed(
         self, task: Task, mount: Mount, service: Service, bindings: list[VolumeBinding]

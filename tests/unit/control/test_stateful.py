@@ -209,6 +209,14 @@ def test_volume_is_inherited_if_a_template_moves_it_to_another_slot(
     assert set(nodes.values()) <= {"b"}
 
 
+def test_volume_of_a_higher_slot_is_kept_free_while_its_old_task_stops(world: World) -> None:
+    old = "service db volumes=d{{.Task.Slot}} replicas=3 constraints=node.id==a"
+    run(world, old, "service filler replicas=6 constraints=node.id==b")
+    decided = world.handle("delete service db\nservice pg volumes=d3 replicas=2\ndecide")
+    assert "waiting for node a" in decided
+    assert run(world, "run") == {"pg.1": "a", "pg.2": "b"}
+
+
 def test_renamed_replica_does_not_take_the_volume_that_a_scale_down_left(world: World) -> None:
     assert run(world, "node c", f"{DB} replicas=3") == {"db.1": "a", "db.2": "b", "db.3": "c"}
     run(world, f"{DB} replicas=2", "delete service db", "node a state=down")
