@@ -429,6 +429,8 @@ class StatefulPlacement:
 
         For example, `data-3` may have belonged to slot 3 alone, and now be mounted by two replicas.
         """
+        if any(it.service == service and it.slot == 1 for it in bindings):
+            return None  # it has had a copy of its own, so the old slot's is not its data
         old_slots = [it.slot for it in bindings if it.slot and self._is_ownerless(it)]
         lowest = min(old_slots, default=0)
         return lowest if lowest > self._replicas.get(service, 0) else None

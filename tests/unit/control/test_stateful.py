@@ -217,6 +217,15 @@ def test_volume_of_a_higher_slot_is_kept_free_while_its_old_task_stops(world: Wo
     assert run(world, "run") == {"pg.1": "a", "pg.2": "b"}
 
 
+def test_released_first_replica_does_not_take_over_a_higher_slot(world: World) -> None:
+    service = "service db volumes=data replicas="
+    assert run(world, "node c", f"{service}3") == {"db.1": "a", "db.2": "b", "db.3": "c"}
+    run(world, f"{service}2", "delete service db", "service pg volumes=data replicas=2")
+    run(world, "service pg volumes=data replicas=0", "node c state=down")
+    world.apply([c.ReleaseVolume("data", NodeId(it)) for it in "ab"])
+    assert run(world, "service pg volumes=data replicas=2") == {"pg.1": "a", "pg.2": "b"}
+
+
 def test_renamed_replica_does_not_take_the_volume_that_a_scale_down_left(world: World) -> None:
     assert run(world, "node c", f"{DB} replicas=3") == {"db.1": "a", "db.2": "b", "db.3": "c"}
     run(world, f"{DB} replicas=2", "delete service db", "node a state=down")
