@@ -43,13 +43,17 @@ def check_reference_names(spec: ServiceSpec, service_id: ServiceId, snapshot: Sn
     """Check that a service's next spec gives each secret and config its own name, as Swarm does.
 
     Retired values follow names, so they would miss a reference under another name. References that
-    the service already has are not checked.
+    the service or, for a derived job, its parent already has are not checked.
 
     Raises:
         InvalidArgumentError: If a name belongs to no version of the object with that ID.
     """
-    service = snapshot.services.get(service_id)
-    stored = (service.spec, service.previous_spec) if service else ()
+    stored = [
+        old
+        for service in snapshot.services.values()
+        if service.id == service_id or service.spec.name == spec.settings.job_of
+        for old in (service.spec, service.previous_spec)
+    ]
     known = [it for old in stored if old for it in (*old.task.secrets, *old.task.configs)]
     for reference in (*spec.task.secrets, *spec.task.configs):
         file = snapshot.files.get(reference.id)

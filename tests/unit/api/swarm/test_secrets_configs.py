@@ -234,7 +234,7 @@ async def test_rotation_updates_only_the_services_that_use_the_object(
     assert answer["Services"] == [user]
 
 
-async def test_stored_reference_under_another_name_blocks_no_update_or_rollback(
+async def test_stored_reference_under_another_name_blocks_no_update_rollback_or_derived_job(
     api: Caller, backend: MemoryBackend
 ) -> None:
     """Release 0.5.0 did not check the name."""
@@ -245,6 +245,9 @@ async def test_stored_reference_under_another_name_blocks_no_update_or_rollback(
     stored = replace(service, spec=read_service_spec(aliased))
     await backend.commit([PutService(stored, expect=service.meta.version)])
 
+    job = {**aliased, "Name": "job", "Mode": SERIAL_JOB}
+    await api.post("/services/create", {**job, "Labels": {JOB_OF_LABEL: "other"}}, 400)
+    await api.post("/services/create", {**job, "Labels": {JOB_OF_LABEL: service.spec.name}}, 201)
     await update(api, {**aliased, "Labels": {"a": "b"}})
     await update(api, container())
     await update(api, container(), rollback="previous")
