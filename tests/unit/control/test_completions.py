@@ -9,7 +9,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.api.admin.volume_moves import _starting  # pyright: ignore[reportPrivateUsage]
-from cluster.control.slots import completed_replicas, exited_replicas, has_completed, is_live
+from cluster.control.slots import (
+    completed_replicas,
+    exited_replicas,
+    has_completed,
+    is_live,
+    is_outdated,
+)
 from cluster.model.container import HealthCheck
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import TaskState
@@ -239,3 +245,12 @@ def test_replica_does_not_count_as_exited_if_it_runs_again(options: str, event: 
     world.handle(f"{COMPLETE}\n{event}")
     (service,) = world.snapshot.services.values()
     assert not exited_replicas(world.snapshot, service)
+
+
+def test_completed_task_of_a_job_is_outdated_by_a_new_restart_policy() -> None:
+    """Clients would otherwise take it for the result of the run that the update starts."""
+    world, job = World(), "service seed mode=replicated-job"
+    world.handle(f"cluster\nnode a\n{job} restart=none\nrun\n{COMPLETE}\n{job} restart=on-failure")
+    (service,) = world.snapshot.services.values()
+    (task,) = world.tasks()
+    assert is_outdated(service, task)

@@ -140,3 +140,9 @@ def test_disk_pressure_does_not_return_a_replica_to_a_hung_node(user: str) -> No
     crash = (f"{FULL} hung={user}:/srv", "report web.1#1 failed")
     world = world_after("service web image=nginx delay=0", "run", *crash)
     assert "no suitable node" in world.handle("tasks")
+
+
+def test_task_of_a_removed_service_does_not_fail_the_scheduler() -> None:
+    world = world_after("node a conditions=DiskPressure")
+    world.handle("service db volumes=data\norchestrate\nallocate\ndelete service db\nschedule")
+    assert world.handle("run\ntasks") == world_after().handle("tasks")

@@ -367,3 +367,11 @@ def test_restart_during_a_pause_gets_the_new_spec_if_its_own_was_equivalent() ->
     world.handle("report s.2#1 failed\nat 200\ndecide")
     (service,) = world.snapshot.services.values()
     assert world.tasks()[-1].spec == service.spec.task
+
+
+def test_restart_count_survives_a_rejected_task_that_an_update_replaces() -> None:
+    world, service = World(), "service s replicas=2 delay=0 update=action:continue"
+    world.handle(f"{ONE_NODE}\n{service}\nrun\nat 1\nreport s.1#1 failed\ndecide")
+    world.handle(f"at 2\n{service} image=v2\ndecide\nat 3\nreport s.1#2 rejected\ndecide")
+    newest = [it for it in world.tasks() if it.slot == 1][-1]
+    assert (newest.spec.image, newest.earlier_restarts) == ("v2", 1)

@@ -380,3 +380,14 @@ def test_task_of_a_removed_service_does_not_bind_its_replica_later(world: World)
     world.apply([ReleaseVolume("data", A)])
     world.apply(decide_all(world.snapshot, world.now, world.rng, [ServiceId("db")]))
     assert not bindings_of(world.snapshot, "data")
+
+
+def test_replica_returns_to_its_unbound_volume_after_a_spec_without_mounts(world: World) -> None:
+    run(world, f"{DB} {UNBOUND} {ON_A}", f"service db {UNBOUND} {ON_B}", LOAD_A)
+    assert run(world, DB) == {"db.1": "a"}
+
+
+def test_container_with_the_id_of_a_service_binds_no_volume(world: World) -> None:
+    box = run_container(world, "a", "data")
+    run(world, f"service {box.id} name=web")
+    assert not bindings_of(world.snapshot, "data")
