@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.consensus.members import NO_OP, Member
+from cluster.consensus.members import NO_OP, Member, MemberChange, encode_change
 from cluster.consensus.messages import (
     AppendEntries,
     LeaderHint,
@@ -176,6 +176,14 @@ def test_leader_that_asks_for_a_prevote_is_not_told_that_it_leads(lone: LoneCore
     assert not lone.take(LeaderHint)
 
 
+def test_follower_gives_no_hint_about_a_leader_that_was_removed(lone: LoneCore) -> None:
+    lone.append(5, (2, 0), (encode_change(MemberChange("rem", MEMBERS[1])), 3, 5), commit=3)
+
+    lone.deliver("n2", PreVoteRequest(5, 6, 9, 5))
+
+    assert not lone.take(LeaderHint)
+
+
 def test_follower_of_a_live_leader_admits_no_hinted_stranger(lone: LoneCore) -> None:
     lone.append(5, (2, 0))
 
@@ -217,6 +225,17 @@ def test_only_voter_leads_after_its_first_tick(monkeypatch: pytest.MonkeyPatch) 
     lone.core.tick()
 
     assert lone.core.is_leader
+
+
+def test_rejoined_manager_does_not_campaign_as_its_former_self(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    lone = LoneCore(monkeypatch, members=[Member("n0", "host0", 2377, "wiped disk")])
+
+    lone.tick()
+
+    assert not lone.core.is_leader
+    assert lone.core.stats().prevotes_started == 0
 
 
 @pytest.mark.parametrize(("live_hosts", "is_cut_off"), [((), True), (("n1", "n2"), False)])

@@ -25,6 +25,7 @@ from cluster.consensus.messages import (
 )
 from cluster.consensus.network.transport import Mesh
 from tests.unit.consensus.lone_core import MEMBERS, LoneCore, no_ops
+from tests.unit.polling import wait_until
 
 N3 = Member("n3", "host3", 2377, "disk3")
 
@@ -48,7 +49,11 @@ class IgnoredEvents:
         return False
 
 
-def membership_of(lone: LoneCore) -> Membership:
+def new_driver() -> Driver:
+    return Driver(after_tick=_nothing, pause_reading=_nothing, resume_reading=_nothing)
+
+
+def membership_of(lone: LoneCore, driver: Driver | None = None) -> Membership:
     return Membership(
         node_id="n0",
         core=lone.core,
@@ -59,7 +64,7 @@ def membership_of(lone: LoneCore) -> Membership:
             events=IgnoredEvents(),
             rng=Random(0),
         ),
-        driver=Driver(after_tick=_nothing, pause_reading=_nothing, resume_reading=_nothing),
+        driver=driver or new_driver(),
     )
 
 
@@ -272,3 +277,20 @@ async def test_repeated_request_is_answered_together_with_the_first(leader: Lone
             membership.serve(RequestKind.TRANSFER, b"n0", lambda it, _, __: statuses.append(it))
 
     assert statuses == [ResponseStatus.DONE] * 2
+
+
+async def test_transfer_begins_before_the_next_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    lone, driver = LoneCore(monkeypatch), new_driver()
+    lone.now += asyncio.get_running_loop().time() + 3600  # no timer of the driver fires
+    lone.lead()
+    lone.acknowledge("n1", "n2")
+    membership = membership_of(lone, driver)
+    driver.start(lone.core)
+    try:
+        await asyncio.sleep(0)  # its first tick
+        async with TaskGroup() as group:
+            membership.start(group)
+            membership.serve(RequestKind.TRANSFER, b"n1", lambda _, __, ___: None)
+        await wait_until(lambda: bool(lone.take(TimeoutNow, "n1")))
+    finally:
+        driver.stop()
