@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from cluster.control.standalone.containers import CreateContainer
-from cluster.dispatch import listener
+from cluster.dispatch import handlers, listener
 from cluster.dispatch.manager_client import ManagerClient
 from cluster.model.errors import ForbiddenError, InvalidArgumentError
 from cluster.model.ids import TaskId
@@ -18,6 +19,7 @@ from cluster.model.node import Role
 from cluster.model.service import TaskSpec
 from cluster.state.changes import DeleteNode, SetImageCopies
 from tests.unit.dispatch.control_plane import Manager, World, running
+from tests.unit.polling import wait_until
 
 IMAGE, OTHER = (f"sha256:{digit * 64}" for digit in "12")
 
@@ -63,6 +65,20 @@ async def test_slow_receiver_gets_the_end_of_a_blob(
         async with client.read_blob([manager.at], manager.node, IMAGE, OTHER) as chunks:
             await asyncio.sleep(0.2)
             assert sum([len(it) async for it in chunks]) == len(OTHER) * manager.blob_repeats
+
+
+async def test_receiver_that_disconnects_after_a_blob_causes_no_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(handlers, "DELIVERY_POLL_S", 0.01)
+    world = World(tmp_path, lambda: datetime.now(UTC).timestamp())
+    worker = world.certify(Role.WORKER)
+    async with running(Manager(world)) as manager, worker.peers() as client:
+        await world.add_node(worker, Role.WORKER)
+        await world.propose(SetImageCopies(IMAGE, ImageCopies(f"web@{IMAGE}", (worker.node,))))
+        await read(client, manager, IMAGE)
+        await wait_until(lambda: manager.port.stats().connections == 0)
+    assert not [it for it in caplog.records if it.levelno >= logging.ERROR]
 
 
 async def test_restarted_manager_serves_no_image_from_its_outdated_state(tmp_path: Path) -> None:

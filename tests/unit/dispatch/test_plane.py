@@ -456,9 +456,10 @@ async def test_invalid_container_is_rejected_before_raft(
         assert world.snapshot() is before
 
 
-async def test_container_is_rejected_when_its_node_was_removed(world: World) -> None:
+@pytest.mark.parametrize("name", ["box", "not a name"])
+async def test_container_is_rejected_when_its_node_was_removed(world: World, name: str) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
-    request = CreateContainer(TaskId("1" * 25), "box", TaskSpec("alpine"))
+    request = CreateContainer(TaskId("1" * 25), name, TaskSpec("alpine"))
     async with running(manager), worker.peers() as peers:
         await world.add_node(worker, Role.WORKER)
         await world.propose(DeleteNode(worker.node, timestamp=world.clock()))

@@ -325,5 +325,7 @@ def test_cluster_is_not_forced_from_a_damaged_log(tmp_path: Path) -> None:
 def test_cluster_can_be_forced_before_its_first_objects_are_committed(tmp_path: Path) -> None:
     keystore = KeyStore(tmp_path)
     restore(keystore, RECORD, replace(BACKUP, state=encode_snapshot(Snapshot())), 1.7e9)
+    restored_index = stored_state(keystore).index
     force_new_cluster(keystore, RECORD, 1.7e9)
     assert stored_state(keystore).cluster is None
+    assert stored_state(keystore).index > restored_index
