@@ -8,8 +8,9 @@ import pytest
 
 from cluster.control.batch import decide_all
 from cluster.control.incremental import IncrementalBatch
+from cluster.model.service import UpdateState, UpdateStatus
 from cluster.model.task import UNHEALTHY, Reason, TaskState, TaskStatus, is_ended
-from cluster.state.changes import ReportStatus
+from cluster.state.changes import ReportStatus, SetUpdateStatus
 from cluster.state.volumes import may_be_running
 from tests.support.seeds import seeds
 from tests.unit.control.placements import on_node_a, serving
@@ -40,6 +41,19 @@ def test_replica_that_is_not_restarted_delays_no_move() -> None:
     world = on_node_a("service web replicas=2 restart=none")
     world.handle(f"report web.1#1 failed\n{DRAIN}\nrun")
     assert serving(world) == "b"
+
+
+def test_drain_moves_an_outdated_task_for_which_no_update_is_running() -> None:
+    """No update would ever take it off the node."""
+    world = on_node_a("service web replicas=2")
+    world.handle("service web replicas=2 image=v2")
+    (service,) = world.snapshot.services.values()
+    completed = UpdateStatus(UpdateState.COMPLETED, 0.0, "update completed")
+    world.apply([SetUpdateStatus(service.id, completed, service.update_status)])
+    world.handle(DRAIN)
+    while world.step():
+        assert len(serving(world)) >= 1
+    assert serving(world) == "bb"
 
 
 def test_move_does_not_overtake_the_monitoring_of_an_update() -> None:
