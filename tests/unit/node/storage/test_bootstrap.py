@@ -15,6 +15,7 @@ from cluster.linux.damage import DamagedFileError
 from cluster.model.cluster import ClusterSpec
 from cluster.model.node import NodeDescription
 from cluster.node.storage import bootstrap
+from cluster.node.storage.config import RAFT_DIRECTORY
 from cluster.node.storage.keystore import DATA_KEY, KeyStore
 from cluster.state.apply import apply
 from cluster.state.snapshot import Snapshot
@@ -56,13 +57,13 @@ def test_files_of_a_new_manager_survive_a_power_loss(
     synced = SyncedFiles(monkeypatch)
     key = bootstrap.data_key(KeyStore(tmp_path))
     assert synced.content(tmp_path / DATA_KEY) == key
-    assert synced.exists(tmp_path / bootstrap.RAFT_DIRECTORY / wal.NEW_NAME)
+    assert synced.exists(tmp_path / RAFT_DIRECTORY / wal.NEW_NAME)
     assert synced.exists(tmp_path / bootstrap.MANAGER_FILE)
 
 
 def test_key_of_an_existing_log_is_never_replaced(tmp_path: Path) -> None:
     """A manager of an earlier release lacks the file that marks it as one."""
-    log = tmp_path / bootstrap.RAFT_DIRECTORY / wal.FILE_NAME
+    log = tmp_path / RAFT_DIRECTORY / wal.FILE_NAME
     keystore = KeyStore(tmp_path)
     key = bootstrap.data_key(keystore)
     keystore.delete(bootstrap.MANAGER_FILE)

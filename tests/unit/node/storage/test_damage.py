@@ -30,7 +30,7 @@ from cluster.model.ids import NodeId
 from cluster.node.manager.supervisor import ManagerSupervisor
 from cluster.node.member.lifecycle import MembershipLifecycle
 from cluster.node.storage import bootstrap, directories, gossip_keys, state_file
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.config import RAFT_DIRECTORY, NodeConfig
 from cluster.node.storage.keystore import DATA_KEY, GOSSIP_SECRET, KeyStore
 from cluster.store.replica import Replica
 from tests.support.state_files import (
@@ -97,7 +97,7 @@ def open_raft(keystore: KeyStore, initial: InitialState | None = None) -> RaftNo
         node_id=RECORD.node,
         cluster_id=RECORD.cluster,
         data_key=bootstrap.data_key(keystore),
-        directory=keystore.root / bootstrap.RAFT_DIRECTORY,
+        directory=keystore.root / RAFT_DIRECTORY,
         address=(RECORD.address, RECORD.control_port),
         machine=Replica(),
         client_context=ssl.create_default_context,
@@ -222,7 +222,7 @@ def test_raft_key_without_a_log_is_damage_unless_the_log_was_never_written(
     keystore: KeyStore,
 ) -> None:
     assert bootstrap.data_key(keystore) == bootstrap.data_key(keystore)
-    (keystore.root / bootstrap.RAFT_DIRECTORY / wal.NEW_NAME).unlink()
+    (keystore.root / RAFT_DIRECTORY / wal.NEW_NAME).unlink()
     with pytest.raises(DamagedFileError, match="raft/log"):
         bootstrap.data_key(keystore)
 
@@ -231,7 +231,7 @@ async def test_manager_that_lost_all_raft_files_gets_no_new_ones_until_it_is_dem
     keystore: KeyStore,
 ) -> None:
     open_raft(keystore, Bootstrap())
-    keystore.delete(DATA_KEY, bootstrap.RAFT_DIRECTORY)
+    keystore.delete(DATA_KEY, RAFT_DIRECTORY)
     with pytest.raises(DamagedFileError, match=DATA_KEY):
         bootstrap.data_key(keystore)
     assert not list(keystore.root.glob("raft*"))
@@ -308,7 +308,7 @@ def test_kept_directory_of_the_wrong_type_is_named_and_its_remedy_works(
     keystore: KeyStore, damage: str
 ) -> None:
     bootstrap.data_key(keystore)
-    for path in (keystore.certificates.path, keystore.root / bootstrap.RAFT_DIRECTORY):
+    for path in (keystore.certificates.path, keystore.root / RAFT_DIRECTORY):
         remove_tree(path)
         NOT_DIRECTORIES[damage](path)
     with pytest.raises(DamagedFileError, match="certificates/"):
