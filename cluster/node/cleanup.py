@@ -14,9 +14,9 @@ from cluster.aio.storage import StorageGuard, StorageTimeoutError
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import StateVersionError
 from cluster.node.daemon import hold_data_root
-from cluster.node.linux_host import TASKS_DIRECTORY, tear_down
+from cluster.node.linux_host import tear_down
 from cluster.node.storage import config_file, directories
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.config import TASKS_DIRECTORY, NodeConfig
 from cluster.runtime.cgroups import Cgroups
 
 

@@ -28,12 +28,12 @@ from cluster.images.gc import GarbageCollector
 from cluster.images.spares import SpareStore
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.faults import IMAGE_STORE, TASK_DIRECTORIES, Fault, FaultKind
-from cluster.node.linux_host import TASKS_DIRECTORY, LinuxHost
+from cluster.node.linux_host import LinuxHost
 from cluster.node.node import Node
 from cluster.node.process import http_log, memory_tuning, open_files, pasta, rootless, systemd
 from cluster.node.process.http_parser import patch_payload_parser
 from cluster.node.storage import directories, state_file
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.config import TASKS_DIRECTORY, NodeConfig
 from cluster.node.storage.configured_paths import ConfiguredPaths, monitored_paths
 from cluster.node.storage.data_root_monitor import monitoring_data_root
 from cluster.runtime import seccomp

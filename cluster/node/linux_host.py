@@ -24,11 +24,10 @@ from cluster.node.doctor.host_checks import check_before_joining, check_host
 from cluster.node.doctor.task_network_checks import check_task_network
 from cluster.node.member import conditions, description
 from cluster.node.member.addresses import Interfaces
-from cluster.node.member.agent import WORKER_DIRECTORY
 from cluster.node.member.clones import read_host
 from cluster.node.member.host_system import DataPlane
 from cluster.node.member.https_proxy import HttpsProxy
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.config import TASKS_DIRECTORY, WORKER_DIRECTORY, NodeConfig
 from cluster.node.storage.state_file import Host, MembershipRecord
 from cluster.runtime.base import Runtime
 from cluster.runtime.cgroups import Cgroups
@@ -49,7 +48,6 @@ from dataplane.kernel.netns import run_in_namespace
 from dataplane.plan import NodePlan
 from dataplane.sidecar.spawn import kill
 
-TASKS_DIRECTORY = "tasks"
 _UNKNOWN_TASK_GRACE_S = 10.0
 """Grace period of a task that the saved state lacks. It is Docker's default."""
 

@@ -60,7 +60,7 @@ from cluster.node.member.manager_connections import ManagerConnections
 from cluster.node.member.readiness import Readiness
 from cluster.node.process.boot import boot_id
 from cluster.node.storage import gossip_keys
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.config import WORKER_DIRECTORY, NodeConfig
 from cluster.node.storage.keystore import KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 from cluster.volumes.mounts import TaskMounts
@@ -75,7 +75,6 @@ from gossip.peer import MemberState, MemberView, PeerStats
 
 logger = logging.getLogger(__name__)
 
-WORKER_DIRECTORY = "worker"
 COPIES_FILE = "image-copies.json"
 REGISTER_AGAIN_S = 10.0
 """Minimum interval at which a node reconnects to a manager to send its changed description.

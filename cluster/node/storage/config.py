@@ -13,7 +13,12 @@ from cluster.model.generic_resources import GenericResource
 from cluster.model.node import GOSSIP_PORT
 from dataplane.proxy.routes import ProcessLimits
 
+CERTIFICATES_DIRECTORY = "certificates"
 RAFT_DIRECTORY = "raft"
+TASKS_DIRECTORY = "tasks"
+WORKER_DIRECTORY = "worker"
+PRIVATE_DIRECTORIES = (CERTIFICATES_DIRECTORY, RAFT_DIRECTORY, TASKS_DIRECTORY, WORKER_DIRECTORY)
+"""Directories in the data root. An operator may link or mount each from another disk."""
 CONTROL_PORT = 2377
 
 
@@ -128,9 +133,9 @@ class NodeConfig:
     def private(self) -> tuple[Path, ...]:
         """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`.
 
-        They have no symlinks. The Raft log and the images are listed separately, because they may
-        be on other disks.
+        They have no symlinks.
         """
-        own = (self.data_root, self.data_root / RAFT_DIRECTORY, self.run_root, self.api_socket)
+        parts = (self.data_root / name for name in PRIVATE_DIRECTORIES)
+        own = (self.data_root, *parts, self.run_root, self.api_socket)
         images = self.resolved_images or self.image_root.resolve()
         return (*(path.resolve() for path in own), images, *self.hidden)

@@ -26,9 +26,9 @@ from cluster.linux.damage import DamagedFileError, read_derived, reading
 from cluster.linux.file_tree import remove_tree
 from cluster.model.errors import InvalidArgumentError
 from cluster.node.storage import state_file
+from cluster.node.storage.config import CERTIFICATES_DIRECTORY
 
 LOCK_FILE = "lock"
-CERTIFICATES_DIRECTORY = "certificates"
 GOSSIP_SECRET = "gossip.secret"  # noqa: S105  (a file's name)
 DATA_KEY = "raft.key"
 """Name of the file with the encryption key of a manager's Raft log and snapshots."""

@@ -19,7 +19,7 @@ from cluster.linux.mount_table import MountEntry
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError, FailedPreconditionError, ForbiddenError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, storage_fault
-from cluster.node.storage.config import RAFT_DIRECTORY, NodeConfig
+from cluster.node.storage.config import NodeConfig
 from cluster.runtime.prepare import save_mounts
 from cluster.volumes import task_disks
 from cluster.volumes.catalog import Catalog, Volume, VolumeRequest
@@ -110,22 +110,23 @@ async def test_private_directory_is_hidden_if_it_is_a_disk_of_its_own(
 
 
 @pytest.mark.parametrize("layout", ["bind mount", "link"])
-async def test_raft_log_on_another_disk_is_hidden_under_its_path_there(
-    store: VolumeStore, tmp_path: Path, layout: str
+@pytest.mark.parametrize("name", ["certificates", "images", "raft", "tasks", "worker"])
+async def test_part_of_the_data_root_on_another_disk_is_hidden_under_its_path_there(
+    store: VolumeStore, tmp_path: Path, name: str, layout: str
 ) -> None:
     config = NodeConfig(data_root=tmp_path / "data", run_root=tmp_path / "run")
     config.data_root.mkdir()
     disk = mount_disk(tmp_path / "srv")
-    log, usual = disk / "log", config.data_root / RAFT_DIRECTORY
-    log.mkdir()
+    moved, usual = disk / "moved", config.data_root / name
+    moved.mkdir()
     if layout == "link":
-        usual.symlink_to(log)
+        usual.symlink_to(moved)
     else:
         usual.mkdir()
-        syscalls.mount(str(log), str(usual), "", syscalls.MS_BIND)
+        syscalls.mount(str(moved), str(usual), "", syscalls.MS_BIND)
     mounts = TaskMounts(store, socket=config.api_socket, private=config.private)
     (point,) = await mounts.prepare("task", [Mount(MountKind.BIND, "/a", str(disk))], ImageFiles())
-    assert point.hidden == ("/log",)
+    assert point.hidden == ("/moved",)
 
 
 async def test_removal_spares_the_files_of_a_mount_in_the_volume(
