@@ -133,7 +133,10 @@ def cover(directory: str, mount_points: tuple[str, ...] = ()) -> None:
 
 def hide(path: str) -> None:
     """Mask a path with an empty directory or with /dev/null, if it exists."""
-    if os.path.isdir(path):
-        cover(path)
-    elif os.path.exists(path):
-        bind_device("/dev/null", path)
+    try:
+        cover(path)  # unlike stat(2), this works on the root of a file system that hangs
+    except OSError:
+        if os.path.isdir(path):
+            raise
+        if os.path.exists(path):
+            bind_device("/dev/null", path)
