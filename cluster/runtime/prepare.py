@@ -135,9 +135,9 @@ def _check_no_overlap(image: Path, hidden: Sequence[str], unresponsive: Sequence
 
 def _is_in(path: Path, directory: Path) -> bool:
     """Return whether `path` is in `directory`, comparing inodes to detect bind mounts."""
-    return directory.exists() and any(
-        above.exists() and above.samefile(directory) for above in (path, *path.parents)
-    )
+    # Unlike `Path.exists`, this accepts a path that a rootless daemon may not search.
+    reachable = filter(os.path.exists, (path, *path.parents))
+    return os.path.exists(directory) and any(map(directory.samefile, reachable))  # noqa: PTH110
 
 
 def user(run_spec: RunSpec) -> str:
