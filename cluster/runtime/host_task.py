@@ -25,7 +25,7 @@ from cluster.runtime.shim.host_rootfs import other_disks
 from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.shim.users import User
 from cluster.volumes.mounts import ImageFiles
-from cluster.volumes.path_aliases import with_aliases
+from cluster.volumes.path_aliases import whole_aliases_of
 
 _LOCAL_KINDS = frozenset({
     "autofs", "btrfs", "erofs", "ext2", "ext3", "ext4", "f2fs", "nsfs", "overlay", "squashfs",
@@ -84,8 +84,13 @@ class HostTaskDriver:
         return await self._hung_above([*with_programs, *covered, *hidden, *self._shared])
 
     def _hidden_paths(self) -> tuple[str, ...]:
-        """Return the node's private paths, and their aliases through the current mounts."""
-        return tuple(with_aliases(self._private, read_mountinfo()))
+        """Return the node's private paths and their current aliases, parents first.
+
+        A part that the operator has mounted elsewhere, such as a volume, stays visible there.
+        """
+        mountinfo = read_mountinfo()
+        aliases = {alias for path in self._private for alias in whole_aliases_of(path, mountinfo)}
+        return tuple(sorted(aliases - {"/"}))  # to hide a second mount of it is to keep the first
 
     async def _hung_above(self, paths: Sequence[str]) -> tuple[str, ...]:
         """Probe the remote file systems on the way to `paths`, and return those that hang."""

@@ -34,7 +34,7 @@ from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.volume import service_of_slot
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.directory_calls import make_directories
-from cluster.volumes.path_aliases import with_aliases
+from cluster.volumes.path_aliases import aliases_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, ServerDownError, VolumeStore
 from cluster.volumes.task_disks import Source
@@ -224,7 +224,8 @@ class TaskMounts:
 
     def _private_aliases(self) -> list[str]:
         """Return the node's private paths, including their aliases through other mounts."""
-        names = set(with_aliases(map(str, self._private), read_mountinfo()))
+        mountinfo = read_mountinfo()
+        names = {name for path in self._private for name in aliases_of(str(path), mountinfo)}
         return sorted(
             name for name in names if not any(is_in(name, other) for other in names - {name})
         )

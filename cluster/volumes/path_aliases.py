@@ -5,42 +5,42 @@ The node's private files must be hidden from tasks under each of these paths.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from cluster.linux.mount_table import is_in, parse_mounts
-
-
-def with_aliases(paths: Iterable[str], mountinfo: str) -> list[str]:
-    """Return the `aliases_of` all paths, sorted, so that a directory precedes its contents."""
-    return sorted({alias for path in paths for alias in aliases_of(path, mountinfo)})
+from cluster.linux.mount_table import MountEntry, is_in, mount_of, parse_mounts
 
 
 def aliases_of(path: str, mountinfo: str) -> list[str]:
-    """Return `path`, followed by all other host paths that lead to the same files.
+    """Return the `whole_aliases_of` a path, followed by other mount points of parts of it."""
+    inside, mounts = _locate(path, mountinfo)
+    parts = [it.point for it in mounts if is_in(it.root, inside) and not is_in(it.point, path)]
+    return list(dict.fromkeys([*whole_aliases_of(path, mountinfo), *parts]))
 
-    Such paths exist if the directory, a parent or a subdirectory is also mounted elsewhere, for
-    example by a bind mount. A path is included even if a later mount currently hides it.
+
+def whole_aliases_of(path: str, mountinfo: str) -> list[str]:
+    """Return `path`, followed by all other host paths of the same file or directory.
+
+    Such paths exist if it, or a parent, is also mounted elsewhere, for example by a bind mount. A
+    path is included even if a later mount currently hides it.
 
     Args:
         path: An absolute path without symlinks.
         mountinfo: Contents of /proc/self/mountinfo; see proc(5).
     """
+    inside, mounts = _locate(path, mountinfo)
+    found = (_rebase(inside, it.root, it.point) for it in mounts if is_in(inside, it.root))
+    return list(dict.fromkeys([path, *found]))
+
+
+def _locate(path: str, mountinfo: str) -> tuple[str, list[MountEntry]]:
+    """Return a path relative to the root of its file system, and all mounts of that file system."""
     mounts = parse_mounts(mountinfo)
-    above = [mount for mount in mounts if is_in(path, mount.point)]
-    found = {path: None}
-    if above:
-        own = max(above, key=lambda mount: len(mount.point))
-        inside = _join(own.root, path[len(own.point.rstrip("/")) :])
-        for mount in mounts:
-            if mount.device != own.device:
-                continue
-            if is_in(inside, mount.root):
-                found[_join(mount.point, inside[len(mount.root.rstrip("/")) :])] = None
-            elif is_in(mount.root, inside) and not is_in(mount.point, path):
-                found[mount.point] = None
-    return list(found)
+    own = mount_of(path, mounts)
+    return _rebase(path, own.point, own.root), [it for it in mounts if it.device == own.device]
 
 
-def _join(directory: str, rest: str) -> str:
-    """Return a normalized path. With a trailing slash, a path would count as its own alias."""
-    return f"{directory.rstrip('/')}{rest}".rstrip("/") or "/"
+def _rebase(path: str, old: str, new: str) -> str:
+    """Replace the directory `old` at the start of a path with `new`.
+
+    The result is normalized. With a trailing slash, a path would count as its own alias.
+    """
+    rest = path.removeprefix(old.rstrip("/"))
+    return f"{new.rstrip('/')}{rest}".rstrip("/") or "/"

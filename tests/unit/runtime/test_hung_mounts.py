@@ -123,6 +123,23 @@ def test_hidden_directory_is_hidden_at_the_source_of_its_bind_mount(
             host.run(image=str(NAS.parent))
 
 
+def test_bind_mount_above_a_hidden_disk_that_hangs_starts(host: Host) -> None:
+    host.hidden = (NAS,)
+    mount = Mount(MountKind.BIND, "/mnt", str(NAS.parent))
+    with host.disk.hung():
+        assert host.run("test -d /mnt/nas && test ! -e /mnt/nas/keys", mounts=(mount,)) == 0
+
+
+def test_host_task_sees_what_the_operator_has_mounted_out_of_a_hidden_directory(host: Host) -> None:
+    host.probe_timeout_s = DEADLINE_S
+    (NAS / "keys/page").touch()
+    for source, name in ((NAS / "keys", "www"), (Path("/"), "top")):
+        NAS.with_name(name).mkdir()
+        syscalls.mount(str(source), str(NAS.with_name(name)), "", syscalls.MS_BIND)
+    host.hidden = (NAS, NAS.with_name("top"))
+    assert host.run(f"cd {NAS.parent} && test -e www/page -a ! -e nas/keys -a ! -e top/etc") == 0
+
+
 @pytest.mark.parametrize(
     "fields",
     [

@@ -8,6 +8,7 @@ from cluster.volumes.path_aliases import aliases_of
 
 ROOT = "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw"
 VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
+AUTOMOUNT = "30 22 0:40 / /var/lib/hivewire rw - autofs systemd-1 rw"
 
 
 @pytest.mark.parametrize(
@@ -22,6 +23,10 @@ VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
         ([ROOT, VAR, "30 22 8:2 /lib/hivewire/raft /srv rw - ext4 /dev/sda2 rw"], ["/srv"]),
         ([ROOT, VAR, "30 23 8:2 /lib/hivewire/a /var/lib/hivewire/b rw - ext4 /dev/sda2 rw"], []),
         ([ROOT, VAR, "30 22 8:2 /lib/other /srv rw - ext4 /dev/sda2 rw"], []),
+        (
+            [ROOT, AUTOMOUNT, "31 30 8:1 /srv/hw /var/lib/hivewire rw - ext4 /dev/sda1 rw"],
+            ["/srv/hw"],
+        ),
         ([ROOT, "30 22 8:1 / /host rw - ext4 /dev/sda1 rw"], ["/host/var/lib/hivewire"]),
     ],
 )
@@ -41,5 +46,5 @@ def test_each_mount_that_exposes_directory_is_an_alias(
     ],
 )
 def test_top_of_a_disk_has_each_alias_once(other: str, expected: list[str]) -> None:
-    mountinfo = f"{VAR}\n30 22 {other} rw - ext4 /dev/sda rw"
+    mountinfo = f"{VAR}\n22 1 {other} rw - ext4 /dev/sda rw"
     assert aliases_of("/var", mountinfo) == ["/var", *expected]
