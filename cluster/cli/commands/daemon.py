@@ -23,7 +23,13 @@ from cluster.model.syntax.host_port import PORT_MAX
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
 from cluster.node.storage import directories
-from cluster.node.storage.config import BackupPlan, NodeConfig, Profile, proxy_limits
+from cluster.node.storage.config import (
+    WORKER_DIRECTORY,
+    BackupPlan,
+    NodeConfig,
+    Profile,
+    proxy_limits,
+)
 from cluster.node.storage.config_file import NO_FILE
 from cluster.terminal.values import duration_ns, host_and_port, key_values
 from dataplane.proxy.routes import DEFAULT_PROCESSES_MAX, PROCESSES_MAX
@@ -443,7 +449,7 @@ def _check_level(config: NodeConfig) -> None:
     from cluster.agent.state_file import check_level  # noqa: PLC0415  (slow to import)
 
     try:
-        check_level(config.data_root / "worker")
+        check_level(config.data_root / WORKER_DIRECTORY)
     except (NewerStateError, SkippedReleaseError) as error:
         logger.critical("refusing to start: %s", error)
         sys.exit(os.EX_DATAERR)

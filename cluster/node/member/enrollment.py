@@ -32,7 +32,7 @@ from cluster.node.member import addresses
 from cluster.node.member.host_system import HostSystem
 from cluster.node.storage import bootstrap, gossip_keys, recovery, state_file
 from cluster.node.storage.backup import open_untrusted
-from cluster.node.storage.config import NodeConfig
+from cluster.node.storage.config import WORKER_DIRECTORY, NodeConfig
 from cluster.node.storage.keystore import GOSSIP_SECRET, KeyStore
 from cluster.node.storage.state_file import MembershipRecord
 
@@ -304,7 +304,7 @@ class Enrollment:
     def clear_leftovers(self) -> None:
         """Delete the certificates, worker state and manager state of a previous membership."""
         self._certificates.remove()
-        shutil.rmtree(self._config.data_root / "worker", ignore_errors=True)
+        shutil.rmtree(self._config.data_root / WORKER_DIRECTORY, ignore_errors=True)
         bootstrap.delete_manager_state(self._config.data_root)
         sync_directory(self._config.data_root)
 

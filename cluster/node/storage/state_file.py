@@ -15,6 +15,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.syntax.host_port import split_host_port
+from cluster.node.storage.config import CERTIFICATES_DIRECTORY, WORKER_DIRECTORY
 
 FILE_NAME = "node.json"
 
@@ -90,7 +91,7 @@ def is_member(data_root: Path) -> bool:
     An interrupted join leaves a certificate behind, and an interrupted leave the agent's directory.
     Only a member has both.
     """
-    witnesses = (data_root / "certificates" / "node.crt", data_root / "worker")
+    witnesses = (data_root / CERTIFICATES_DIRECTORY / "node.crt", data_root / WORKER_DIRECTORY)
     return os.path.lexists(data_root / FILE_NAME) or all(map(os.path.lexists, witnesses))
 
 
