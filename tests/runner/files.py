@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterable
 from pathlib import Path, PurePosixPath
 
 CHECKOUT = Path(__file__).parents[2]
+PACKAGES = ("cluster", "dataplane", "gossip")
+"""The directories of the product."""
 MAIN_SUITES = ("tests/chaos", "tests/e2e", "tests/netns", "tests/simulation", "tests/unit")
 """The directories of `make test`."""
 

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from tests.runner.files import find_tests, matches, matching
+from tests.runner.files import PACKAGES, find_tests, matches, matching
 from tests.runner.importers import HELPER_DIRECTORIES, Importers
 
 _UNIT = "tests/unit"
@@ -67,7 +67,6 @@ TABLE = {
 _SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")
 _CITING_TESTS = (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_mutations.py")
 """These fail if the manual or a listed mutation names a test that no longer exists."""
-_PRODUCT = ("cluster", "dataplane", "gossip")
 IMPORTERS_MAX = 8
 """A module that more tests of other packages import is their tool, rather than their subject."""
 CONVENTION_TESTS = (
@@ -114,7 +113,7 @@ def select(checkout: Path, paths: Iterable[str]) -> list[Selection]:
             found["no rule"] = _nearest_tests(path, tests)
             users = {user for it in _readers(checkout, path) for user in importers.of(it)}
             found["readers"] = _dependent_tests(users, tests) - found["no rule"]
-        if path.endswith(".py") and matches(path, _PRODUCT):
+        if path.endswith(".py") and matches(path, PACKAGES):
             others = matching(importers.direct(path) & tests, [_UNIT]).difference(*found.values())
             found["importers"] = others if len(others) <= IMPORTERS_MAX else set()
         for reason, files in found.items():

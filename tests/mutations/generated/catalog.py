@@ -7,9 +7,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from tests.mutations.generated.operators import rewrite
+from tests.runner.files import PACKAGES
 
 DIRECTORY = Path(__file__).resolve().parent
-PACKAGES = ("cluster", "gossip", "dataplane")
 
 Equivalents = Mapping[str, Mapping[str, str]]
 """The reason for each equivalent mutant, by file and name."""

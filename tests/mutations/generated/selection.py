@@ -7,9 +7,8 @@ from collections.abc import Collection
 from difflib import SequenceMatcher
 from pathlib import Path
 
-from tests.mutations.generated.catalog import PACKAGES
 from tests.runner.changes import find_changes
-from tests.runner.files import find_tests, matches, matching
+from tests.runner.files import PACKAGES, find_tests, matches, matching
 from tests.runner.selection import select
 
 SANDBOXED_SUITES = ("tests/netns", "tests/simulation", "tests/unit")
