@@ -443,11 +443,19 @@ class PlanLoop:
             # If the peer itself has failed, its tunnel is not to blame.
             if path.node in self.reading.live and path.node not in self.reading.unresponsive:
                 kind = FaultKind.WIREGUARD_BROKEN if path.is_encrypted else FaultKind.VXLAN_BROKEN
-                is_cut = path.node in self.reading.relay_only
-                yield Fault(FaultKind.LINK_BROKEN if is_cut else kind, path.node)
+                yield Fault(kind, path.node)
         if self._local is not None:
             for task in self._local.tasks_without_listener(self.reading):
                 yield Fault(FaultKind.NOT_LISTENING, task)
+
+    def diagnose(self, fault: Fault) -> Fault:
+        """Return `LINK_BROKEN` for a broken tunnel to a peer that gossip cannot reach either.
+
+        Call it after the `FaultTimer`. Gossip may come and go, which must not restart the wait.
+        """
+        is_of_tunnel = fault.kind in (FaultKind.VXLAN_BROKEN, FaultKind.WIREGUARD_BROKEN)
+        is_cut = is_of_tunnel and fault.subject in self.reading.relay_only
+        return Fault(FaultKind.LINK_BROKEN, fault.subject) if is_cut else fault
 
     def stats(self) -> PlanStats:
         """Return the reconciliation counters and current state."""

@@ -385,7 +385,8 @@ class Agent:
         if not os.access(self._config.data_root, os.W_OK):
             faults.append(Fault(FaultKind.DISK_READ_ONLY))
         now = asyncio.get_running_loop().time()
-        self.board.set("data plane", self._fault_timer.lasting(faults, now))
+        lasting = self._fault_timer.lasting(faults, now)
+        self.board.set("data plane", map(self.tasks.network.diagnose, lasting))
         self.board.set("retained volumes", self._volumes.retained())
         self.client.report_conditions(conditions, self.board.reportable(self.info.level))
 

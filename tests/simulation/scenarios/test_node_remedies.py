@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -167,6 +168,21 @@ def test_link_stays_broken_while_the_only_task_behind_it_is_replaced(world: Worl
         m1.hivewire("service scale --detach db=1")
         world.wait_until("the task runs", world.machines["w1"].runtime.running)
         world.wait_until("w2 names the link", world.machines["w2"].problems, within_s=4)
+    assert_recovered(cluster)
+
+
+@simulated
+def test_broken_tunnel_is_named_although_gossip_over_the_link_comes_and_goes(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=2)
+    m1 = cluster["m1"]
+    m1.hivewire("service create --name db --constraint node.hostname==w1 -p 8080:80 nginx")
+    with cluster.broken_link("w1", "w2", port=4789):
+        for _ in range(2):
+            with cluster.broken_link("w1", "w2", port=7946):
+                time.sleep(8)
+            time.sleep(2)
+        kinds = [it.kind for it in world.machines["m1"].problems()]
+        assert kinds in (["vxlan-broken"], ["link-broken"])
     assert_recovered(cluster)
 
 

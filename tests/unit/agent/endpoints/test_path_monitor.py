@@ -136,11 +136,14 @@ async def test_node_avoids_a_replica_while_its_tunnel_is_broken(tmp_path: Path) 
         bench.driver.blocked.add(PeerPath(B, 2, is_encrypted=False))
         await asyncio.sleep(8)
         assert backends(bench) == {"10.0.1.11"}
-        assert list(task_manager.network.faults()) == [Fault(FaultKind.LINK_BROKEN, B)]
+        tunnel = Fault(FaultKind.VXLAN_BROKEN, B)
+        assert list(task_manager.network.faults()) == [tunnel]
+        assert task_manager.network.diagnose(tunnel) == Fault(FaultKind.LINK_BROKEN, B)
         bench.ether.relay_only.clear()
         bench.ether.wake()
         await asyncio.sleep(0.1)
-        assert list(task_manager.network.faults()) == [Fault(FaultKind.VXLAN_BROKEN, B)]
+        assert list(task_manager.network.faults()) == [tunnel]
+        assert task_manager.network.diagnose(tunnel) == tunnel
         bench.ether.unresponsive.add(B)
         bench.ether.wake()
         await asyncio.sleep(0.1)
