@@ -175,6 +175,16 @@ class FileReference(Struct, frozen=True, omit_defaults=True):
     gid: int = 0
     mode: int = 0o444
 
+    @property
+    def base_name(self) -> str:
+        """The name that all versions of the object share: `key` for the earlier version `key@1`."""
+        return self.name.partition("@")[0]
+
+    @property
+    def names_version(self) -> bool:
+        """Whether the name is that of one version, such as `key@1`."""
+        return self.name != self.base_name
+
 
 class HealthCheck(Struct, frozen=True, omit_defaults=True):
     """The command and timing of a task's health check, as in Docker's HEALTHCHECK."""

@@ -47,12 +47,12 @@ def retire_by_path(snapshot: Snapshot, service: Service, now: float) -> list[Rel
         now: Current Unix time in seconds.
     """
     old = snapshot.services.get(service.id)
-    old_names = {_path(it): it.name for it in old.spec.task.secrets} if old else {}
+    old_names = {_path(it): it.base_name for it in old.spec.task.secrets} if old else {}
     changes: dict[str, RelabelFile] = {}
     for reference in service.spec.task.secrets:
-        predecessor = old_names.get(_path(reference), reference.name)
+        predecessor = old_names.get(_path(reference), reference.base_name)
         secret = snapshot.files.get(reference.id)
-        if predecessor == reference.name or secret is None:
+        if predecessor == reference.base_name or secret is None:
             continue
         known = changes[secret.id].retired if secret.id in changes else secret.retired
         if retired := _storable(snapshot, [*known, *_values(snapshot, predecessor)]):
@@ -99,8 +99,11 @@ def check_switch(old: ServiceSpec, new: ServiceSpec, planned: Snapshot, stored: 
     """
     for dropped in _only_in(old, new):
         for added in _only_in(new, old):
+            is_pinned = dropped.names_version and added.names_version
+            if is_pinned and dropped.base_name == added.base_name:
+                continue  # the file asks for an earlier value, such as the previous signing key
             secret = planned.files.get(added.id)
-            if secret is None or not _is_retired(stored, dropped.name, secret.data):
+            if secret is None or not _is_retired(stored, dropped.base_name, secret.data):
                 continue
             commands = [_switch_command(old.name, dropped, added)]
             if secret.id not in stored.files:

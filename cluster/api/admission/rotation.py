@@ -60,7 +60,7 @@ def check_reference_names(spec: ServiceSpec, service_id: ServiceId, snapshot: Sn
         if file is None or reference in known:
             continue
         name = file.replaced or file.name
-        if reference.name.partition("@")[0] != name:
+        if reference.base_name != name:
             raise InvalidArgumentError(
                 f"invalid {file.kind} name {reference.name!r}: expected {name!r}, which is the "
                 f"name of {file.kind} {file.id}"

@@ -161,6 +161,30 @@ async def test_renamed_secret_does_not_restore_a_retired_value(shop: Shop) -> No
     assert shop.value() == "first"
 
 
+async def test_retired_values_are_found_if_a_service_names_one_version(shop: Shop) -> None:
+    await shop.rotate("second")
+    switch = "--secret-rm shop_key --secret-add source=shop_key@1,target=key"
+    await shop.run(f"service update --detach {switch} shop_web")
+    await shop.run("secret update --detach --rollback shop_key")
+    write("key", "second")
+    assert RETIRED in await shop.refusal(name="renamed")
+
+    write("key", "third")
+    await shop.deploy(name="renamed")
+    write("key", "second")
+    assert RETIRED in await shop.refusal(name="renamed")
+
+
+async def test_reference_to_an_earlier_version_can_move_on(shop: Shop) -> None:
+    for version in ("shop_key@1", "shop_key@2"):
+        await shop.rotate(f"after {version}")
+        secrets = {"key": {"file": "key"}, "previous": {"external": True, "name": version}}
+        web = {"image": "host", "command": "serve", "secrets": list(secrets)}
+        write("key", f"after {version}")
+        write("compose.yaml", json.dumps({"services": {"web": web}, "secrets": secrets}))
+        await shop.run("stack deploy --detach shop")
+
+
 async def test_secret_can_be_renamed_with_its_current_value_and_back(shop: Shop) -> None:
     await shop.deploy(name="renamed")
     await shop.deploy()
