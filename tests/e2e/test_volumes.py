@@ -91,6 +91,19 @@ def test_new_service_starts_on_the_node_of_a_filled_volume(layout: Layout) -> No
         hivewire(layout, "m1", f"service rm {name}")
 
 
+def test_hidden_path_is_in_no_bind_mount_or_image(layout: Layout) -> None:
+    """Each node of a local cluster hides the cluster's directory, which has the others' keys."""
+    job = "service create --name look --mode replicated-job --restart-condition none"
+    is_empty = f'[ -z "$(ls /mnt{layout.directory})" ]'
+    hivewire(layout, "m1", f"{job} --mount type=bind,src=/,dst=/mnt alpine sh -c", is_empty)
+    hivewire(layout, "m1", "service rm look")
+
+    image = layout.directory / "image"
+    image.mkdir()
+    assert "overlaps" in hivewire(layout, "m1", f"{job} {image} true", code=1)
+    hivewire(layout, "m1", "service rm look")
+
+
 def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
     layout: Layout, tmp_path: Path
 ) -> None:

@@ -33,6 +33,12 @@ async def main(directory, script, *groups):
         await runtime.close()
 asyncio.run(main(*sys.argv[1:]))
 """
+CHECK_IMAGE = """
+import sys
+from cluster.runtime import prepare
+from cluster.runtime.base import RunSpec
+prepare.check(RunSpec("task", "web.1", sys.argv[1], ("/program",)), sys.argv[2:])
+"""
 EXECUTE_TWICE = """
 import asyncio, sys
 from pathlib import Path
@@ -75,6 +81,21 @@ def run_host_task(directory: Path, script: str, *groups: str) -> str:
 
 def test_host_task_cannot_read_home_outside_slash_home(tmp_path: Path) -> None:
     assert run_host_task(tmp_path, "cd /var/log/user; echo * */*") == "app app/file\n"
+
+
+def test_hidden_path_that_the_daemon_may_not_search_blocks_no_directory_image(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "image").mkdir()
+    (tmp_path / "image/program").touch(0o755)
+    locked = tmp_path / "locked"
+    locked.mkdir(0)
+    # Without a mapping, even root has no capabilities.
+    command = ["unshare", "--user", sys.executable, "-c", CHECK_IMAGE]
+    try:
+        subprocess.run([*command, tmp_path / "image", locked / "a/keys"], check=True)
+    finally:
+        locked.rmdir()
 
 
 def test_unmapped_group_is_rejected(tmp_path: Path) -> None:
