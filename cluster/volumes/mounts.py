@@ -34,7 +34,7 @@ from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.volume import service_of_slot
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.directory_calls import make_directories
-from cluster.volumes.path_aliases import aliases_of
+from cluster.volumes.path_aliases import aliases_of, whole_aliases_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, ServerDownError, VolumeStore
 from cluster.volumes.task_disks import Source
@@ -74,18 +74,28 @@ class MountRequest:
 class TaskMounts:
     """Prepares and releases the mounts of the tasks on one node."""
 
-    def __init__(self, store: VolumeStore, *, socket: Path, private: Sequence[Path]) -> None:
+    def __init__(
+        self,
+        store: VolumeStore,
+        *,
+        socket: Path,
+        private: Sequence[Path],
+        state: Sequence[Path] = (),
+    ) -> None:
         """Configure the sources of mounts.
 
         Args:
             store: The node's volumes.
             socket: The node's API socket, which is mounted in place of the Docker socket.
-            private: Host paths that no task may see.
+            private: Host paths that no task may see. They are not masked among the volumes, where
+                they could cover a task's data.
+            state: Those that hold the node's keys and state. A volume with one of them is refused.
         """
         self.storage = store.storage
         self._store = store
         self.socket = socket
         self._private = tuple(private)
+        self._state = tuple(state)
 
     async def check(self, request: MountRequest) -> None:
         """Check that a task would find its data. Nothing is created. See `TaskDisks.check`."""
@@ -210,7 +220,33 @@ class TaskMounts:
                 sources[mount.target] = await self._source(mount, private)
             elif mount.kind is MountKind.VOLUME:
                 sources[mount.target] = await self._volume_source(volumes[mount.target].path)
+        await asyncio.to_thread(self._check_no_state, found, sources)
         return plan(found, sources, private, str(HOST_SOCKET))
+
+    def _check_no_state(self, mounts: Sequence[Mount], sources: Mapping[str, str]) -> None:
+        """Refuse a volume, or a mount from `DOCKER_ROOT`, that would expose the node's state.
+
+        That happens if a volume, or the directory of all volumes, is mounted from above the state.
+        """
+        mountinfo = read_mountinfo()
+        docker_root = str(self._store.docker_root)
+        aliases = {
+            alias: path for path in self._state for alias in whole_aliases_of(str(path), mountinfo)
+        }
+        for mount in mounts:
+            source = sources.get(mount.target, "")
+            if mount.kind is not MountKind.VOLUME and not is_in(source, docker_root):
+                continue
+            for alias, path in aliases.items():
+                # Each volume is inside the data root, and may be inside another alias just as well.
+                has_all_volumes = is_in(f"{docker_root}/volumes", alias)
+                is_among_volumes = is_in(alias, docker_root) and not has_all_volumes
+                if is_in(alias, source) or (is_among_volumes and is_in(source, alias)):
+                    raise ForbiddenError(
+                        f"failed to mount {mount.source or mount.target}: it would expose {path}, "
+                        f"which is private to the hivewire daemon, at {alias}. Keep the volumes "
+                        "and the daemon's files in separate directories"
+                    )
 
     async def _volume_source(self, data: Path) -> str:
         """Return the host path of a volume's files, if `volumes` is a link to another disk too.

@@ -104,6 +104,20 @@ def test_hidden_path_is_in_no_bind_mount_or_image(layout: Layout) -> None:
     hivewire(layout, "m1", "service rm look")
 
 
+def test_volume_with_the_state_of_the_node_is_refused(layout: Layout) -> None:
+    hivewire(layout, "w1", "volume create state")
+    with stopped(layout, "w1") as root:
+        moved = (root / "certificates").rename(data_directory(root, "state") / "certificates")
+        (root / "certificates").symlink_to(moved)
+    job = "service create --name look --mode replicated-job --restart-condition none"
+    options = "--constraint node.hostname==w1 --mount src=state,dst=/mnt"
+    assert "it would expose" in hivewire(layout, "m1", f"{job} {options} alpine true", code=1)
+    hivewire(layout, "m1", "service rm look")
+    with stopped(layout, "w1") as root:
+        (root / "certificates").unlink()
+        moved.rename(root / "certificates")
+
+
 def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
     layout: Layout, tmp_path: Path
 ) -> None:

@@ -179,7 +179,9 @@ class Agent:
         state_directory = config.data_root / WORKER_DIRECTORY
         self._copies = CopyKeeper(images, fetcher, record.node, state_directory / COPIES_FILE)
         self._images = ClusterImages(images, fetcher)
-        mounts = TaskMounts(volumes, socket=config.api_socket, private=config.private)
+        mounts = TaskMounts(
+            volumes, socket=config.api_socket, private=config.private, state=config.state_paths
+        )
         self.runtime = system.create_runtime(self._images, mounts)
         self._data_plane = system.create_data_plane(
             record,

@@ -130,12 +130,14 @@ class NodeConfig:
         return None if self.is_image_root_hung else self.image_root
 
     @property
-    def private(self) -> tuple[Path, ...]:
-        """All paths hidden from tasks: the node's keys, state and API socket, and `hidden`.
-
-        They have no symlinks.
-        """
+    def state_paths(self) -> tuple[Path, ...]:
+        """The paths of the node's keys, state and API socket, without symlinks."""
         parts = (self.data_root / name for name in PRIVATE_DIRECTORIES)
-        own = (self.data_root, *parts, self.run_root, self.api_socket)
+        paths = (self.data_root, *parts, self.run_root, self.api_socket)
+        return tuple(path.resolve() for path in paths)
+
+    @property
+    def private(self) -> tuple[Path, ...]:
+        """All paths hidden from tasks, without symlinks: `state_paths`, images and `hidden`."""
         images = self.resolved_images or self.image_root.resolve()
-        return (*(path.resolve() for path in own), images, *self.hidden)
+        return (*self.state_paths, images, *self.hidden)

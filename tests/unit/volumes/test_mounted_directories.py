@@ -129,6 +129,72 @@ async def test_part_of_the_data_root_on_another_disk_is_hidden_under_its_path_th
     assert point.hidden == ("/moved",)
 
 
+def bind(source: Path, target: Path) -> None:
+    for directory in (source, target):
+        directory.mkdir(parents=True, exist_ok=True)
+    syscalls.mount(str(source), str(target), "", syscalls.MS_BIND)
+
+
+async def hidden_from(mount: Mount, config: NodeConfig) -> tuple[str, ...]:
+    """Prepare one mount as the daemon does, and return the paths that are masked in it."""
+    with closing(VolumeStore(config.data_root, lambda: 1.0)) as store:
+        mounts = TaskMounts(
+            store, socket=config.api_socket, private=config.private, state=config.state_paths
+        )
+        (point,) = await mounts.prepare("task", [mount], ImageFiles())
+    return point.hidden
+
+
+def mount_of(source: str) -> Mount:
+    return Mount(MountKind.BIND if source.startswith("/") else MountKind.VOLUME, "/mnt", source)
+
+
+@pytest.mark.parametrize(
+    "source", ["db", "/var/lib/docker", "/var/lib/docker/volumes/db/_data/hivewire/node.json"]
+)
+async def test_volume_that_is_mounted_from_above_the_data_root_is_refused(
+    tmp_path: Path, source: str
+) -> None:
+    config = NodeConfig(data_root=tmp_path / "data", run_root=tmp_path / "run")
+    disk = mount_disk(tmp_path / "srv")
+    bind(disk / "hivewire", config.data_root)
+    bind(disk, config.data_root / "docker/volumes/db/_data")
+    (config.data_root / "node.json").touch()
+    with pytest.raises(ForbiddenError, match=f"it would expose {config.data_root}, "):
+        await hidden_from(mount_of(source), config)
+    assert not await hidden_from(mount_of("other"), config)
+
+
+@pytest.mark.parametrize("place", ["", "raft"])
+async def test_state_in_the_directory_of_all_volumes_blocks_only_the_mounts_that_include_it(
+    tmp_path: Path, place: str
+) -> None:
+    config = NodeConfig(data_root=tmp_path / "data", run_root=tmp_path / "run")
+    disk = mount_disk(tmp_path / "srv")
+    bind(disk, config.data_root / "docker/volumes")
+    bind(disk / place, config.data_root / "raft")
+    assert not await hidden_from(mount_of("db"), config)
+    assert not await hidden_from(mount_of("/var/lib/docker/volumes/db"), config)
+    for source in ("/var/lib/docker", f"/var/lib/docker/volumes/{place}"):
+        with pytest.raises(ForbiddenError, match=f"it would expose {config.data_root}/raft, "):
+            await hidden_from(mount_of(source), config)
+
+
+@pytest.mark.parametrize("source", ["db", "/var/lib/docker"])
+async def test_other_private_paths_on_the_disk_of_the_volumes_cover_no_data(
+    tmp_path: Path, source: str
+) -> None:
+    disk = mount_disk(tmp_path / "srv")
+    config = NodeConfig(
+        data_root=tmp_path / "data",
+        run_root=tmp_path / "run",
+        shared_images=disk,
+        hidden=(disk / "db/_data/rows",),
+    )
+    bind(disk, config.data_root / "docker/volumes")
+    assert not await hidden_from(mount_of(source), config)
+
+
 async def test_removal_spares_the_files_of_a_mount_in_the_volume(
     store: VolumeStore, tmp_path: Path, canary: Path
 ) -> None:
