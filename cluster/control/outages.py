@@ -27,6 +27,8 @@ from cluster.control.slots import (
 from cluster.model.ids import ServiceId
 from cluster.model.service import OUTAGES, Outage, Service
 from cluster.model.stack.purpose import Purpose
+from cluster.model.task import Task, is_interruption
+from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.changes import Change, SetOutage
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
@@ -59,9 +61,24 @@ def _current_outage(snapshot: Snapshot, service: Service, now: float) -> Outage 
     nodes = EligibleNodes(snapshot)
     if any(keeps_service_up(task, service.spec) and nodes.is_reachable(task) for task in tasks):
         return None
-    has_served = any(task.serving_since and not is_discarded(task) for task in tasks)
-    outage = service.outage or Outage(now, has_served=has_served)
+    outage = service.outage or _new_outage(snapshot, tasks, now)
     return outage if _needs_replicas(snapshot, service, has_served=outage.has_served) else None
+
+
+def _new_outage(snapshot: Snapshot, tasks: Iterable[Task], now: float) -> Outage:
+    """Return the record of an outage that the state shows for the first time.
+
+    If a host reports only after its boot that the last task has stopped, nothing tells when that
+    was. The outage is then overdue at once, or the host's downtime would not count.
+    """
+    served = [task for task in tasks if task.serving_since and not is_discarded(task)]
+    if not served:
+        return Outage(now, has_served=False)
+    last = max(served, key=lambda task: task.meta.version)
+    node = snapshot.nodes.get(last.node) if last.node else None
+    is_still_shutting_down = node is not None and node.description.is_shutting_down
+    is_reported_late = is_interruption(last.status) and not is_still_shutting_down
+    return Outage(now - CHANGE_TIMEOUT_S if is_reported_late else now, has_served=True)
 
 
 def _needs_replicas(snapshot: Snapshot, service: Service, *, has_served: bool) -> bool:

@@ -173,3 +173,41 @@ def test_slow_stop_for_a_host_shutdown_is_an_outage(world: World) -> None:
     deploy(world, m1, f"--mode global --constraint node.hostname==w1 {SLOW_STOP}")
     post_in_background(world, "w1", "/hivewire/shutdown")
     assert watch_outage(world, m1, 35) == {"service-down"}
+
+
+@simulated
+def test_power_loss_that_no_manager_has_seen_does_not_restart_the_clock(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 1)
+    m1, w1 = cluster["m1"], cluster["w1"]
+    with cluster.scheduling_only_on("w1"):
+        deploy(world, m1, f"--mount src=rows,dst=/data {slow_start(60)}")
+    for node in (m1, w1):
+        node.power_off()
+    m1.power_on()
+    time.sleep(HARMLESS_S)
+    w1.power_on()
+    time.sleep(NAMED_S - HARMLESS_S - 5)
+    assert not world.machines["m1"].request(PORT)
+    assert "has no replica that serves" in m1.findings()
+
+    world.wait_until("web serves", lambda: world.machines["m1"].request(PORT), within_s=90)
+    world.wait_until("no problem is left", lambda: not world.machines["m1"].problems())
+    m1.hivewire(FORCE)
+    time.sleep(HARMLESS_S)
+    assert not world.machines["m1"].problems(), "the reboot does not date a later outage"
+
+
+@simulated
+def test_reboot_of_a_former_host_does_not_date_the_outage_of_an_update(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 2)
+    m1, w1 = cluster["m1"], cluster["w1"]
+    with cluster.scheduling_only_on("w1"):
+        deploy(world, m1, f"--constraint node.role==worker {slow_start(15)}")
+    w1.power_off()
+    world.wait_until("w2 serves", lambda: world.machines["m1"].request(PORT), within_s=120)
+    m1.hivewire(FORCE)
+    time.sleep(2)
+    w1.power_on()
+    time.sleep(HARMLESS_S - 2)
+    assert not world.machines["m1"].request(PORT)
+    assert not world.machines["m1"].problems()

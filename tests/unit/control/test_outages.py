@@ -14,7 +14,7 @@ from cluster.control.problem_rules.observations import Observations
 from cluster.control.problems import find_problems
 from cluster.model.ids import ServiceId
 from cluster.model.service import OUTAGES, Outage
-from cluster.model.task import NOT_LISTENING
+from cluster.model.task import NODE_RESTARTED, NODE_SHUT_DOWN, NOT_LISTENING, TaskState
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.changes import ReportStatus, SetOutage
 from tests.unit.control.world import World
@@ -123,3 +123,22 @@ def test_record_changes_no_version_and_causes_no_event() -> None:
     world.apply([SetOutage(web.id, outage), SetOutage(ServiceId("deleted"), outage)])
     assert world.snapshot.services == {web.id: replace(web, outage=outage)}
     assert not events_between(before, world.snapshot, world.now)
+
+
+@pytest.mark.parametrize("message", [NODE_RESTARTED, NODE_SHUT_DOWN])
+@pytest.mark.parametrize("is_shutting_down", [False, True])
+def test_outage_is_overdue_once_the_host_of_the_last_replica_has_booted(
+    message: str, *, is_shutting_down: bool
+) -> None:
+    world = world_of(WEB)
+    (node,) = world.snapshot.nodes.values()
+    description = replace(node.description, is_shutting_down=is_shutting_down)
+    nodes = {node.id: replace(node, description=description)}
+    (task,) = (it for it in world.tasks() if it.serving_since)
+    status = replace(task.status, state=TaskState.SHUTDOWN, message=message)
+    world.apply([ReportStatus(task.id, node.id, status)])
+    world.snapshot = replace(world.snapshot, nodes=nodes)
+    world.apply(outages.decide(world.snapshot, world.now))
+    age_s = 0 if is_shutting_down else CHANGE_TIMEOUT_S
+    assert outage_of(world) == Outage(world.now - age_s, has_served=True)
+    assert not outages.decide(world.snapshot, world.now + 1), "it costs one write"
