@@ -34,7 +34,7 @@ from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.volume import service_of_slot
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.directory_calls import make_directories
-from cluster.volumes.path_aliases import aliases_of, whole_aliases_of
+from cluster.volumes.path_aliases import aliases_of, certain_aliases_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, ServerDownError, VolumeStore
 from cluster.volumes.task_disks import Source
@@ -230,9 +230,8 @@ class TaskMounts:
         """
         mountinfo = read_mountinfo()
         docker_root = str(self._store.docker_root)
-        aliases = {
-            alias: path for path in self._state for alias in whole_aliases_of(str(path), mountinfo)
-        }
+        paths = map(str, self._state)
+        aliases = {alias: path for path in paths for alias in certain_aliases_of(path, mountinfo)}
         for mount in mounts:
             source = sources.get(mount.target, "")
             if mount.kind is not MountKind.VOLUME and not is_in(source, docker_root):

@@ -30,6 +30,16 @@ def whole_aliases_of(path: str, mountinfo: str) -> list[str]:
     return list(dict.fromkeys([path, *found]))
 
 
+def certain_aliases_of(path: str, mountinfo: str) -> list[str]:
+    """Return the `whole_aliases_of` a path, or only the path itself if it is on NFS.
+
+    The kernel lists `/` as the root of every NFS mount, so all exports of one file system look like
+    the same directory.
+    """
+    is_on_nfs = mount_of(path, parse_mounts(mountinfo)).kind in ("nfs", "nfs4")
+    return [path] if is_on_nfs else whole_aliases_of(path, mountinfo)
+
+
 def _locate(path: str, mountinfo: str) -> tuple[str, list[MountEntry]]:
     """Return a path relative to the root of its file system, and all mounts of that file system."""
     mounts = parse_mounts(mountinfo)

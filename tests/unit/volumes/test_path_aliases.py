@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.volumes.path_aliases import aliases_of
+from cluster.volumes.path_aliases import aliases_of, certain_aliases_of
 
 ROOT = "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw"
 VAR = "23 22 8:2 / /var rw - ext4 /dev/sda2 rw"
@@ -48,3 +48,10 @@ def test_each_mount_that_exposes_directory_is_an_alias(
 def test_top_of_a_disk_has_each_alias_once(other: str, expected: list[str]) -> None:
     mountinfo = f"{VAR}\n22 1 {other} rw - ext4 /dev/sda rw"
     assert aliases_of("/var", mountinfo) == ["/var", *expected]
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("nfs", []), ("nfs4", []), ("xfs", ["/db/state"])])
+def test_other_export_of_an_nfs_server_is_no_certain_alias(kind: str, expected: list[str]) -> None:
+    mounts = [f"30 22 0:50 / /{it} rw - {kind} nas:/export/{it} rw" for it in ("home", "db")]
+    mountinfo = "\n".join([ROOT, *mounts])
+    assert certain_aliases_of("/home/state", mountinfo) == ["/home/state", *expected]
