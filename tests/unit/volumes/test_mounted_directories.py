@@ -49,6 +49,12 @@ def mount_disk(path: Path) -> Path:
     return path
 
 
+def bind(source: Path, target: Path) -> None:
+    for directory in (source, target):
+        directory.mkdir(parents=True, exist_ok=True)
+    syscalls.mount(str(source), str(target), "", syscalls.MS_BIND)
+
+
 def rows_on(disk: Path) -> list[Path]:
     return list(disk.rglob("rows"))
 
@@ -122,31 +128,21 @@ async def test_part_of_the_data_root_on_another_disk_is_hidden_under_its_path_th
     if layout == "link":
         usual.symlink_to(moved)
     else:
-        usual.mkdir()
-        syscalls.mount(str(moved), str(usual), "", syscalls.MS_BIND)
+        bind(moved, usual)
     mounts = TaskMounts(store, socket=config.api_socket, private=config.private)
     (point,) = await mounts.prepare("task", [Mount(MountKind.BIND, "/a", str(disk))], ImageFiles())
     assert point.hidden == ("/moved",)
 
 
-def bind(source: Path, target: Path) -> None:
-    for directory in (source, target):
-        directory.mkdir(parents=True, exist_ok=True)
-    syscalls.mount(str(source), str(target), "", syscalls.MS_BIND)
-
-
-async def hidden_from(mount: Mount, config: NodeConfig) -> tuple[str, ...]:
-    """Prepare one mount as the daemon does, and return the paths that are masked in it."""
+async def hidden_from(source: str, config: NodeConfig) -> tuple[str, ...]:
+    """Prepare a volume or host path as the daemon does, and return the paths masked in it."""
+    mount = Mount(MountKind.BIND if source.startswith("/") else MountKind.VOLUME, "/mnt", source)
     with closing(VolumeStore(config.data_root, lambda: 1.0)) as store:
         mounts = TaskMounts(
             store, socket=config.api_socket, private=config.private, state=config.state_paths
         )
         (point,) = await mounts.prepare("task", [mount], ImageFiles())
     return point.hidden
-
-
-def mount_of(source: str) -> Mount:
-    return Mount(MountKind.BIND if source.startswith("/") else MountKind.VOLUME, "/mnt", source)
 
 
 @pytest.mark.parametrize(
@@ -161,8 +157,8 @@ async def test_volume_that_is_mounted_from_above_the_data_root_is_refused(
     bind(disk, config.data_root / "docker/volumes/db/_data")
     (config.data_root / "node.json").touch()
     with pytest.raises(ForbiddenError, match=f"it would expose {config.data_root}, "):
-        await hidden_from(mount_of(source), config)
-    assert not await hidden_from(mount_of("other"), config)
+        await hidden_from(source, config)
+    assert not await hidden_from("other", config)
 
 
 @pytest.mark.parametrize("place", ["", "raft"])
@@ -173,11 +169,11 @@ async def test_state_in_the_directory_of_all_volumes_blocks_only_the_mounts_that
     disk = mount_disk(tmp_path / "srv")
     bind(disk, config.data_root / "docker/volumes")
     bind(disk / place, config.data_root / "raft")
-    assert not await hidden_from(mount_of("db"), config)
-    assert not await hidden_from(mount_of("/var/lib/docker/volumes/db"), config)
+    assert not await hidden_from("db", config)
+    assert not await hidden_from("/var/lib/docker/volumes/db", config)
     for source in ("/var/lib/docker", f"/var/lib/docker/volumes/{place}"):
         with pytest.raises(ForbiddenError, match=f"it would expose {config.data_root}/raft, "):
-            await hidden_from(mount_of(source), config)
+            await hidden_from(source, config)
 
 
 @pytest.mark.parametrize("source", ["db", "/var/lib/docker"])
@@ -192,15 +188,14 @@ async def test_other_private_paths_on_the_disk_of_the_volumes_cover_no_data(
         hidden=(disk / "db/_data/rows",),
     )
     bind(disk, config.data_root / "docker/volumes")
-    assert not await hidden_from(mount_of(source), config)
+    assert not await hidden_from(source, config)
 
 
 async def test_removal_spares_the_files_of_a_mount_in_the_volume(
     store: VolumeStore, tmp_path: Path, canary: Path
 ) -> None:
     data, other = [store.mount_point(await store.create(it, {}, {})) for it in ("db", "other")]
-    (data / "host").mkdir()
-    syscalls.mount(str(canary.parent), str(data / "host"), "", syscalls.MS_BIND)
+    bind(canary.parent, data / "host")
     mount_disk(other)
     await store.remove("db")
     assert not list((tmp_path / "docker/.deleted").iterdir())
