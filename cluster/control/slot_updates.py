@@ -53,7 +53,7 @@ from cluster.control.slots import (
     with_changes,
 )
 from cluster.control.stateful import is_misplaced_reader, is_slot_in_use
-from cluster.model.ids import Meta, NodeId, TaskId, new_id
+from cluster.model.ids import Meta, NodeId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.service import (
     Placement,
@@ -63,7 +63,15 @@ from cluster.model.service import (
     TaskSpec,
     UpdateOrder,
 )
-from cluster.model.task import Task, TaskState, TaskStatus, is_ended, is_interruption, restart_count
+from cluster.model.task import (
+    Task,
+    TaskState,
+    TaskStatus,
+    is_ended,
+    is_interruption,
+    new_task_id,
+    restart_count,
+)
 from cluster.model.volume import is_at_most_one
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
@@ -307,7 +315,7 @@ class SlotUpdates:
         begun_at = 0.0 if status is None else status.started_at
         created_at = 0.0 if before is None else before.meta.created_at
         task = Task(
-            id=TaskId(new_id(self._rng)),
+            id=new_task_id(self._rng),
             service=service.id,
             service_name=service.spec.name,
             spec=spec,

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from hashlib import sha256
+from random import Random
 from typing import Annotated
 
 from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
-from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId
+from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, new_id
 from cluster.model.labels import READINESS, ServiceSettings
 from cluster.model.protocol_level import Since
 from cluster.model.service import PortSpec, TaskSpec
@@ -503,6 +504,19 @@ def container_id(task: TaskId) -> str:
 def short_id(task: TaskId) -> str:
     """Return the 12-character short ID of a task's container."""
     return container_id(task)[:SHORT_ID_LENGTH]
+
+
+def new_task_id(rng: Random) -> TaskId:
+    """Return a new task ID whose `short_id` has a letter, so that it can be a hostname.
+
+    Resolvers take a name of only digits for an IPv4 address, and never look it up.
+
+    Source: https://github.com/moby/moby/issues/3869
+    """
+    while True:
+        task = TaskId(new_id(rng))
+        if not short_id(task).isdigit():
+            return task
 
 
 def default_hostname(task: Task) -> str:

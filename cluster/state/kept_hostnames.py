@@ -188,8 +188,10 @@ def _first_hostname(binding: VolumeBinding) -> str:
     """Return the hostname of a new replica, which looks like a short container ID.
 
     It is derived from names, so that the replica gets it again if the managers lose the binding.
+    It has a letter, for the same reason as in `new_task_id`.
     """
-    return sha256(f"{binding.owner} {binding.volume}".encode()).hexdigest()[:SHORT_ID_LENGTH]
+    name = sha256(f"{binding.owner} {binding.volume}".encode()).hexdigest()[:SHORT_ID_LENGTH]
+    return f"a{name[1:]}" if name.isdigit() else name
 
 
 def _are_namesakes(owner: str, other: str) -> bool:

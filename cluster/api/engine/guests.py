@@ -38,9 +38,9 @@ from cluster.model.errors import (
     NotFoundError,
     UnavailableError,
 )
-from cluster.model.ids import TaskId, is_same_name, new_id
+from cluster.model.ids import TaskId, is_same_name
 from cluster.model.standalone import GuestKind, GuestSpec
-from cluster.model.task import Task, TaskState, is_ended
+from cluster.model.task import Task, TaskState, is_ended, new_task_id
 from cluster.state.guests import guests, is_attached
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision
@@ -77,7 +77,7 @@ async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
         UnavailableError: If no manager is available, or the guest is not ready in time.
     """
     body = await read_body_untrusted(request)
-    wanted = read_guest(body, TaskId(new_id(backend.rng)))
+    wanted = read_guest(body, new_task_id(backend.rng))
     if not _local(backend).driver.has_reachable_ports:
         raise FailedPreconditionError(
             f"attaching with --{wanted.guest.kind} requires root, but this node is rootless"

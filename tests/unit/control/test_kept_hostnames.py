@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -24,8 +25,10 @@ from cluster.state.kept_hostnames import (
     with_restored_hostnames,
 )
 from cluster.state.snapshot import Snapshot
+from cluster.volumes.tar_format import read_hostnames_untrusted
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
+from tests.unit.numeric_ids import seed_of_numeric_short_id
 
 A, B = NodeId("a"), NodeId("b")
 FIRST, SECOND = "1" * 12, "2" * 12
@@ -127,6 +130,23 @@ def test_replicas_have_their_own_hostnames(world: World, options: str) -> None:
 def test_other_replicas_get_the_short_id(world: World, options: str) -> None:
     found = hostnames(world, DB + options)
     assert found == {"db.1": short_id(world.tasks()[0].id)}
+
+
+def test_hostname_of_a_task_is_not_a_number(world: World) -> None:
+    world.rng = Random(seed_of_numeric_short_id())
+    run(world, "service web")
+    (task,) = world.tasks()
+    assert not hostname(task).isdigit()
+    assert hostname(task) == short_id(task.id)
+
+
+def test_first_hostname_of_a_replica_is_not_a_number(world: World) -> None:
+    bindings = [VolumeBinding("data", "db", slot, A, "a") for slot in range(1, 2000)]
+    chooser = HostnameChooser(world.snapshot, {})
+    names = {binding.owner: chooser.choose([binding]) for binding in bindings}
+    assert not [name for name in names.values() if name.isdigit()]
+    assert len(set(names.values())) == len(names)
+    assert all(read_hostnames_untrusted({owner: name}) for owner, name in names.items())
 
 
 def test_explicit_hostname_wins(world: World) -> None:

@@ -38,8 +38,8 @@ from cluster.model.errors import (
     NotFoundError,
     UnavailableError,
 )
-from cluster.model.ids import TaskId, new_id
-from cluster.model.task import Task, TaskState, container_id, is_standalone
+from cluster.model.ids import TaskId
+from cluster.model.task import Task, TaskState, container_id, is_standalone, new_task_id
 from cluster.state.containers import is_idle
 
 _PRUNE_FILTERS = frozenset({"label", "label!", "until"})
@@ -69,7 +69,7 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     is_short_id = is_id_prefix(spec.image) and not is_image_id(spec.image)
     if image and is_short_id and await store.disk.call(store.find, spec.image) is None:
         spec = replace(spec, image=image.id)  # the node would pull a short prefix as a name
-    task_id = TaskId(new_id(backend.rng))
+    task_id = new_task_id(backend.rng)
     name = request.query.get("name", "").removeprefix("/") or f"run-{task_id[:12]}"
     check_dns_name("--name", name)
     config = Fields(canonical(body, CONTAINER_CREATE))

@@ -31,6 +31,7 @@ from cluster.state.changes import DeleteTask, PutTask, ReportStatus
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller, filters
 from tests.unit.api.engine.raw_requests import JSON, hijacked
+from tests.unit.numeric_ids import seed_of_numeric_short_id
 
 
 def body(host: dict[str, object] | None = None, **more: object) -> dict[str, object]:
@@ -57,6 +58,14 @@ async def test_container_is_created_started_and_removed(
     assert "is running" in await api.refused("DELETE", "/containers/box", 409)
     await api.delete("/containers/box", 204, force="1")
     assert not backend.snapshot().tasks
+
+
+async def test_hostname_of_a_container_is_not_a_number(api: Caller, backend: MemoryBackend) -> None:
+    backend.rng.seed(seed_of_numeric_short_id())
+    await created(api, backend)
+    found = await api.get("/containers/box/json")
+    assert not found["Config"]["Hostname"].isdigit()
+    assert found["Id"].startswith(found["Config"]["Hostname"])
 
 
 async def test_container_that_is_prepared_again_does_not_count_as_gone(
