@@ -13,7 +13,9 @@ Source: `docs/decisions/0058-one-account-of-health.md`.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
+from cluster.control.replacement import down_node
 from cluster.control.restart import SELF_TERMINATED
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import (
@@ -21,6 +23,7 @@ from cluster.control.slots import (
     has_completed,
     is_discarded,
     is_live,
+    is_serving,
     keeps_service_up,
     slots_of,
 )
@@ -32,6 +35,9 @@ from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.changes import Change, SetOutage
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
+
+_RECORD_DELAY_S = 5.0
+"""How long after a node goes DOWN the resulting outage may be recorded, as after an election."""
 
 
 def decide(
@@ -62,7 +68,17 @@ def _current_outage(snapshot: Snapshot, service: Service, now: float) -> Outage 
     if any(keeps_service_up(task, service.spec) and nodes.is_reachable(task) for task in tasks):
         return None
     outage = service.outage or _new_outage(snapshot, tasks, now)
+    if any(_is_lost_in(outage, task, snapshot) for task in tasks):
+        # The time that the managers took to notice the loss is unknown, but it must count.
+        outage = replace(outage, since=min(outage.since, now - CHANGE_TIMEOUT_S))
     return outage if _needs_replicas(snapshot, service, has_served=outage.has_served) else None
+
+
+def _is_lost_in(outage: Outage, task: Task, snapshot: Snapshot) -> bool:
+    """Return whether a serving task's node went DOWN during an outage, or just before it."""
+    node = down_node(snapshot, task)
+    is_recent = node is not None and node.meta.updated_at > outage.since - _RECORD_DELAY_S
+    return is_recent and is_serving(task)
 
 
 def _new_outage(snapshot: Snapshot, tasks: Iterable[Task], now: float) -> Outage:

@@ -31,9 +31,10 @@ minutes to start while others serve. A restart or a rollback stays listed for 45
 
 An outage counts from the moment at which the last replica stopped serving. After 20 seconds, it is
 the error `service-down`, unless a replica has a more specific error. No grace period, start period
-or further update extends that time. An outage that the managers learn of only after the host has
-rebooted is an error at once. A new service that has never served has only the warning
-`replica-slow`, and its failing health checks are no error during its start period.
+or further update extends that time. If the managers cannot tell when it began, because the
+replica's node went Down or has rebooted, it is an error at once. A new service that has never
+served has only the warning `replica-slow`, and its failing health checks are no error during its
+start period.
 
 Docker's client has no column for problems. `docker node inspect` shows them in the field
 `Problems`, and the first one as the status message of a node that is Ready. The replica count in

@@ -85,7 +85,7 @@ def service_problems(
     if outage and outage.has_served and not unready:
         by_kind.pop("replica-slow", None)  # only a first start may be merely slow
         if not _is_outage_explained(by_kind, replicas, snapshot):
-            yield _outage_problem(service, snapshot)
+            yield _outage_problem(service, snapshot, unreachable)
     for first, *others in by_kind.values():
         replica = _located(first.task, snapshot)
         more = f" and {len(others)} more" if others else ""
@@ -165,11 +165,12 @@ def _is_outage_explained(
     return any(severity is Severity.ERROR for severity, _cause, _remedy in descriptions)
 
 
-def _outage_problem(service: Service, snapshot: Snapshot) -> Problem:
+def _outage_problem(service: Service, snapshot: Snapshot, unreachable: frozenset[str]) -> Problem:
     """Return the problem of a service whose replicas neither serve nor have an error."""
     spec = service.spec
     tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
-    unfinished = [task for task in tasks if not is_ended(task.status.state)]
+    reachable = (task for task in tasks if task.node not in unreachable)
+    unfinished = [task for task in reachable if not is_ended(task.status.state)]
     stopping = [task for task in unfinished if not should_run(task) or is_stopping(task.status)]
     reason = Reason.NONE
     if spec.mode.is_global and not EligibleNodes(snapshot).usable(spec.task.placement):
@@ -185,7 +186,7 @@ def _outage_problem(service: Service, snapshot: Snapshot) -> Problem:
         cause += f": {task.status.error}" if task.status.error else ""
         reason = task.status.reason
     else:
-        cause = "it has no task"
+        cause = "it has no task that can start"
     return _of_service("service-down", service, reason, error=cause)
 
 

@@ -211,3 +211,19 @@ def test_reboot_of_a_former_host_does_not_date_the_outage_of_an_update(world: Wo
     time.sleep(HARMLESS_S - 2)
     assert not world.machines["m1"].request(PORT)
     assert not world.machines["m1"].problems()
+
+
+@simulated
+def test_update_of_a_replica_that_is_cut_off_does_not_restart_the_clock(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 2)
+    m1 = cluster["m1"]
+    with cluster.scheduling_only_on("w1"):
+        deploy(world, m1, f"--constraint node.role==worker {slow_start(60)}")
+
+    def update(second: int) -> None:
+        if second == HARMLESS_S:
+            m1.hivewire(FORCE)
+
+    with cluster.broken_link("m1", "w1"):
+        assert watch_outage(world, m1, 40, update) == {"service-down"}
+        assert "has no replica that serves: web.1 on w2 has yet to start" in m1.findings()

@@ -142,3 +142,41 @@ def test_outage_is_overdue_once_the_host_of_the_last_replica_has_booted(
     age_s = 0 if is_shutting_down else CHANGE_TIMEOUT_S
     assert outage_of(world) == Outage(world.now - age_s, has_served=True)
     assert not outages.decide(world.snapshot, world.now + 1), "it costs one write"
+
+
+LOST = WEB + "node b\nat 100\nnode a state=down\ndecide\n"
+
+
+@pytest.mark.parametrize(
+    ("script", "age_s"),
+    [
+        (LOST, CHANGE_TIMEOUT_S),
+        (LOST + "service web image=y\ndecide", CHANGE_TIMEOUT_S),
+        (LOST + "run\nat 200\nreport web.1#2 failed\ndecide", 0),
+        (LOST + "run\nat 200\nservice web replicas=0\nrun\nservice web\ndecide", 0),
+    ],
+)
+def test_outage_is_overdue_once_the_node_of_the_last_replica_is_down(
+    script: str, age_s: float
+) -> None:
+    world = world_of(script)
+    assert outage_of(world) == Outage(world.now - age_s, has_served=True)
+
+
+def test_outage_of_an_update_is_overdue_once_the_old_task_turns_out_to_be_lost() -> None:
+    world = world_of(STOPPING + "node b\nat 105\nnode a state=down\ndecide")
+    assert outage_of(world) == Outage(world.now - CHANGE_TIMEOUT_S, has_served=True)
+    assert not outages.decide(world.snapshot, world.now + 1), "it costs one write"
+
+
+def test_replica_that_was_lost_long_ago_does_not_date_the_outage_of_another() -> None:
+    world = world_of("node a\nnode b\nservice web mode=global\nrun\nnode a state=down\ndecide")
+    world.handle("at 700\nreport web.b#1 failed\ndecide")
+    assert outage_of(world) == Outage(world.now, has_served=True)
+
+
+def test_outage_is_overdue_if_a_replica_is_lost_while_the_other_one_starts() -> None:
+    world = world_of("node a\nnode b\nservice web replicas=2\nrun\nreport web.1#1 failed\ndecide")
+    (node,) = (it.node for it in world.tasks() if it.slot == 2)
+    world.handle(f"node {node} state=down\ndecide")
+    assert outage_of(world) == Outage(world.now - CHANGE_TIMEOUT_S, has_served=True)
