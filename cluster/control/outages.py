@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from cluster.control.replacement import down_node
 from cluster.control.restart import SELF_TERMINATED
 from cluster.control.slot_updates import EligibleNodes
 from cluster.control.slots import (
@@ -28,9 +27,10 @@ from cluster.control.slots import (
     slots_of,
 )
 from cluster.model.ids import ServiceId
+from cluster.model.node import NodeState
 from cluster.model.service import OUTAGES, Outage, Service
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import Task, is_interruption
+from cluster.model.task import Task, is_interruption, is_power_loss
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
 from cluster.state.changes import Change, SetOutage
 from cluster.state.snapshot import Snapshot
@@ -75,10 +75,18 @@ def _current_outage(snapshot: Snapshot, service: Service, now: float) -> Outage 
 
 
 def _is_lost_in(outage: Outage, task: Task, snapshot: Snapshot) -> bool:
-    """Return whether a serving task's node went DOWN during an outage, or just before it."""
-    node = down_node(snapshot, task)
-    is_recent = node is not None and node.meta.updated_at > outage.since - _RECORD_DELAY_S
-    return is_recent and is_serving(task)
+    """Return whether the loss of a serving task came to light during an outage, or just before it.
+
+    Either its node went DOWN, or its host booted before that could happen.
+    """
+    node = snapshot.nodes.get(task.node) if task.node else None
+    if node is None or not task.serving_since:
+        return False
+    has_new_state = node.meta.updated_at > outage.since - _RECORD_DELAY_S
+    if node.state is NodeState.DOWN:
+        return has_new_state and is_serving(task)
+    has_booted = is_power_loss(task.status) and task.status.timestamp > outage.since
+    return has_booted and not has_new_state  # a node that returns from DOWN reports an old loss
 
 
 def _new_outage(snapshot: Snapshot, tasks: Iterable[Task], now: float) -> Outage:

@@ -429,6 +429,11 @@ def is_interruption(status: TaskStatus) -> bool:
     return status.state is TaskState.SHUTDOWN and status.message in (NODE_RESTARTED, NODE_SHUT_DOWN)
 
 
+def is_power_loss(status: TaskStatus) -> bool:
+    """Return whether the status reports an interruption that the node noticed only at its boot."""
+    return status.state is TaskState.SHUTDOWN and status.message == NODE_RESTARTED
+
+
 def is_restarting(status: TaskStatus) -> bool:
     """Return whether the status reports a standalone container that waits for its restart."""
     return status.state is TaskState.RUNNING and status.message == RESTARTING

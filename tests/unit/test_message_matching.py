@@ -28,7 +28,8 @@ EXCEPTIONS = {
     "cluster.control.liveness": "_is_cut_off _message _should_delete decide",
     "cluster.control.problem_rules.nodes": "_liveness_problems",
     "cluster.model.task": (
-        "is_failed_start is_interruption is_not_listening is_restarting is_stopping is_unhealthy"
+        "is_failed_start is_interruption is_not_listening is_power_loss is_restarting is_stopping "
+        "is_unhealthy"
     ),
     # Only avoids printing Docker's gRPC prefix twice.
     "cluster.api.http.errors": "message_of",

@@ -227,3 +227,50 @@ def test_update_of_a_replica_that_is_cut_off_does_not_restart_the_clock(world: W
     with cluster.broken_link("m1", "w1"):
         assert watch_outage(world, m1, 40, update) == {"service-down"}
         assert "has no replica that serves: web.1 on w2 has yet to start" in m1.findings()
+
+
+@simulated
+def test_update_during_a_short_power_loss_does_not_restart_the_clock(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 2)
+    m1, w1 = cluster["m1"], cluster["w1"]
+    with cluster.scheduling_only_on("w1"):
+        deploy(world, m1, f"--constraint node.role==worker {slow_start(60)}")
+    w1.power_off()
+    time.sleep(8)  # w1 is not Down yet
+    m1.hivewire(FORCE)
+    time.sleep(4)
+    w1.power_on()
+    time.sleep(NAMED_S - 13)
+    assert not world.machines["m1"].request(PORT)
+    assert "has no replica that serves" in m1.findings()
+
+
+@simulated
+def test_boot_of_a_host_that_was_down_does_not_date_the_outage_of_another(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 2)
+    m1, w1 = cluster["m1"], cluster["w1"]
+    deploy(world, m1, f"--mode global --constraint node.role==worker {slow_start(15)}")
+    w1.power_off()
+    time.sleep(60)
+    m1.hivewire(f"{FORCE} --update-parallelism 0")
+    time.sleep(2)
+    w1.power_on()
+    time.sleep(HARMLESS_S - 2)
+    assert not world.machines["m1"].request(PORT)
+    assert "has no replica that serves" not in m1.findings()
+
+
+@simulated
+def test_old_power_loss_does_not_date_the_outage_of_an_update(world: World) -> None:
+    cluster = SimulatedCluster.form(world, 1, 2)
+    m1, w1 = cluster["m1"], cluster["w1"]
+    deploy(world, m1, f"--mode global --constraint node.role==worker {slow_start(15)}")
+    w1.power_off()
+    time.sleep(60)
+    m1.hivewire("node update --availability drain w1")
+    w1.power_on()
+    time.sleep(60)
+    m1.hivewire(FORCE)
+    time.sleep(HARMLESS_S)
+    assert not world.machines["m1"].request(PORT)
+    assert "has no replica that serves" not in m1.findings()

@@ -23,6 +23,7 @@ OOM_ERROR = "task: non-zero exit (137): out of memory: the task exceeded its mem
         (TaskStatus(TaskState.RUNNING, message="stopping"), task.is_stopping),
         (TaskStatus(TaskState.RUNNING, message="restarting"), task.is_restarting),
         (TaskStatus(TaskState.SHUTDOWN, message="node restarted"), task.is_interruption),
+        (TaskStatus(TaskState.SHUTDOWN, message="node restarted"), task.is_power_loss),
         (TaskStatus(TaskState.SHUTDOWN, message="node shut down"), task.is_interruption),
         (TaskStatus(TaskState.FAILED, message="starting"), task.is_failed_start),
         (TaskStatus(TaskState.FAILED, error=OOM_ERROR, exit_code=137), task.is_out_of_memory),
