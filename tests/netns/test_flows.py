@@ -128,8 +128,8 @@ async def test_connections_are_counted_once_and_survive_updates(tmp_path: Path) 
         assert {it.names for it in outbound.records} == {("outside.example",), ()}
 
         await apply(made, allowing())
-        run_nft(made.sandbox(DB), "delete table ip6 hivewire")
         await made.nodes[1].kill()
+        run_nft(made.sandbox(DB), "delete table ip6 hivewire")
         await made.nodes[1].start()
         await apply(made, allowing())
         assert "table ip6 hivewire" in shell(made.sandbox(DB), "nft list tables")
@@ -140,6 +140,24 @@ async def test_connections_are_counted_once_and_survive_updates(tmp_path: Path) 
         await ended.prepare(rest, {DB.name})
         await made.nodes[1].apply(rest)
         assert counts((await ended.read(with_open=False)).sandboxes[DB.name]) == expected
+
+
+async def test_repair_of_foreign_changes_resets_only_the_refusals(tmp_path: Path) -> None:
+    async with lab(tmp_path, nodes=2) as made:
+        plans = await apply(made, allowing(API))
+        await made.serve(DB)
+        await tcp_request(made.sandbox(API), VIP, TCP_PORT)
+        assert await is_refused(made.sandbox(OTHER), VIP)
+        accepted = {(Event.ACCEPTED, str(API.address), TCP, TCP_PORT): 1}
+        refused = {(Event.REFUSED, str(OTHER.address), TCP, TCP_PORT): 1}
+        assert counts(await read(made, DB, plans[1])) == accepted | refused
+
+        run_nft(made.sandbox(DB), "delete table ip6 hivewire")
+        async with asyncio.timeout(30):
+            while counts(await read(made, DB, plans[1])) != accepted:
+                await asyncio.sleep(0.05)
+        assert await is_refused(made.sandbox(OTHER), VIP)
+        assert counts(await read(made, DB, plans[1])) == accepted | refused
 
 
 async def test_full_sets_change_no_verdict_and_are_reported(tmp_path: Path) -> None:
