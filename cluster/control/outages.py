@@ -82,11 +82,12 @@ def _is_lost_in(outage: Outage, task: Task, snapshot: Snapshot) -> bool:
     node = snapshot.nodes.get(task.node) if task.node else None
     if node is None or not task.serving_since:
         return False
-    has_new_state = node.meta.updated_at > outage.since - _RECORD_DELAY_S
     if node.state is NodeState.DOWN:
-        return has_new_state and is_serving(task)
+        return is_serving(task) and node.meta.updated_at > outage.since - _RECORD_DELAY_S
     has_booted = is_power_loss(task.status) and task.status.timestamp > outage.since
-    return has_booted and not has_new_state  # a node that returns from DOWN reports an old loss
+    # A node that returns from DOWN reports an old loss. A drain that began the outage is no return.
+    has_returned = node.meta.updated_at > outage.since
+    return has_booted and not has_returned
 
 
 def _new_outage(snapshot: Snapshot, tasks: Iterable[Task], now: float) -> Outage:

@@ -229,20 +229,30 @@ def test_update_of_a_replica_that_is_cut_off_does_not_restart_the_clock(world: W
         assert "has no replica that serves: web.1 on w2 has yet to start" in m1.findings()
 
 
-@simulated
-def test_update_during_a_short_power_loss_does_not_restart_the_clock(world: World) -> None:
+def check_short_power_loss(world: World, command: str) -> None:
+    """Check that the outage counts from the power loss, despite a command that stops the task."""
     cluster = SimulatedCluster.form(world, 1, 2)
     m1, w1 = cluster["m1"], cluster["w1"]
     with cluster.scheduling_only_on("w1"):
         deploy(world, m1, f"--constraint node.role==worker {slow_start(60)}")
     w1.power_off()
     time.sleep(8)  # w1 is not Down yet
-    m1.hivewire(FORCE)
-    time.sleep(4)
+    m1.hivewire(command)
+    time.sleep(1)
     w1.power_on()
-    time.sleep(NAMED_S - 13)
+    time.sleep(HARMLESS_S)  # too short for an outage that the command has caused
     assert not world.machines["m1"].request(PORT)
     assert "has no replica that serves" in m1.findings()
+
+
+@simulated
+def test_update_during_a_short_power_loss_does_not_restart_the_clock(world: World) -> None:
+    check_short_power_loss(world, FORCE)
+
+
+@simulated
+def test_drain_during_a_short_power_loss_does_not_restart_the_clock(world: World) -> None:
+    check_short_power_loss(world, "node update --availability drain w1")
 
 
 @simulated
