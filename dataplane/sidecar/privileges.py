@@ -41,8 +41,8 @@ _CLONE_THREAD = 0x10000
 _SOCK_TYPE_MASK = 0xF
 _NETLINK_NETFILTER, _SO_SNDBUFFORCE = 12, 32
 _PROC = Path("/proc/self")
-_LAZY_IMPORTS = ("array", "unicodedata")
-"""Modules that `socket` (since Python 3.14) and `traceback` import on first use."""
+_LAZY_IMPORTS = ("array", "copy", "unicodedata")
+"""Modules that `socket` (Python 3.14), `dataclasses` (3.15) and `traceback` import on first use."""
 
 # Lists every variant that a C library may choose, on any 64-bit CPU.
 _COMMON_CALLS = """

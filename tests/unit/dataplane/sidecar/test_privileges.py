@@ -17,6 +17,13 @@ from dataplane.wireguard.client import WireGuardClient
 from tests.support.prerequisites import NAMESPACES, OTHER_USERS, USER_NAMESPACES, requires
 
 CAP_NET_RAW = 1 << 13
+CONVERT_CONFINED = """
+import dataclasses, ipaddress
+from dataplane.sidecar import privileges
+lease = dataclasses.make_dataclass("Lease", ["address"])(ipaddress.ip_address("10.0.0.2"))
+privileges.drop_privileges(privileges.DNS)
+print(*dataclasses.astuple(lease))
+"""
 
 
 @requires(NAMESPACES, OTHER_USERS)
@@ -66,3 +73,9 @@ def test_compromised_sidecar_reaches_no_file_socket_or_process(
     command = [*wrapper, sys.executable, "-m", "tests.unit.escape_attempts", profile, str(tmp_path)]
     output = subprocess.check_output(command, cwd=Path(__file__).parents[4], text=True)
     assert output.split() == allowed
+
+
+def test_confined_sidecar_can_convert_a_dataclass() -> None:
+    """Since Python 3.15, `dataclasses` imports `copy` only when it needs it."""
+    command = [sys.executable, "-S", "-c", CONVERT_CONFINED]
+    assert subprocess.check_output(command, cwd=Path(__file__).parents[4]) == b"10.0.0.2\n"
