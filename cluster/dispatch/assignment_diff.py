@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, fields, replace
 from itertools import filterfalse, islice
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from cluster.dispatch import directory
 from cluster.dispatch.messages import AssignmentDiff, FullAssignment, Removed
@@ -74,10 +74,12 @@ def patch(old: Assignment, difference: AssignmentChanges) -> Assignment:
     changed, removed = difference.changed, difference.removed
     # A task's allocations are removed together with the task.
     gone = {table: getattr(removed, table, removed.tasks) for table in _TABLES}
-    return Assignment(
-        directory=directory.patch(old.directory, changed.directory, removed.directory),
-        **{t: _patched(getattr(old, t), getattr(changed, t), gone[t]) for t in _TABLES},
-    )
+    tables: dict[str, Any] = {
+        table: _patched(getattr(old, table), getattr(changed, table), gone[table])
+        for table in _TABLES
+    }
+    entries = directory.patch(old.directory, changed.directory, removed.directory)
+    return Assignment(directory=entries, **tables)
 
 
 def full_pages(sequence: int, assignment: Assignment) -> Iterator[FullAssignment]:

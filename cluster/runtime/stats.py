@@ -25,6 +25,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -139,8 +140,11 @@ class UsageReader:
             usage = usage_of(shim, self._tree, exited)
         # A sum over processes drops when an exec process exits, but a counter must not.
         last, total = self._last.get(task, (usage, usage))
-        sums = ((name, *(getattr(it, name) for it in (total, last, usage))) for name in _SUMS)
-        raised = {n: at + max(0, new - old) for n, at, old, new in sums if None not in (old, new)}
+        raised: dict[str, Any] = {}
+        for name in _SUMS:
+            old, new = getattr(last, name), getattr(usage, name)
+            if old is not None and new is not None:
+                raised[name] = getattr(total, name) + max(0, new - old)
         total = replace(usage, **raised)
         self._last[task] = usage, total
         return total
