@@ -3,17 +3,17 @@
 
 VENV := .venv
 BIN := $(VENV)/bin
-SUPPORTED_PYTHONS := 3.11 3.12 3.13 3.14
-# A new virtual environment prefers the distribution's Python. The packages use it, and it is faster
-# than a default build from source. deploy/setup gets its pip from ensurepip or with apt.
+SUPPORTED_PYTHONS := 3.11 3.12 3.13 3.14 3.15
+# A new virtual environment gets the first of these that works. The distribution's Python, which the
+# packages use, is faster than a default build from source.
+PREFERRED_PYTHONS := python$(file <.python-version) python$(lastword $(SUPPORTED_PYTHONS)) /usr/bin/python3
+# deploy/setup gets its pip from ensurepip or with apt.
 PYTHON_PROBE := import ctypes, importlib.util, shutil, ssl, sys, venv; \
 	assert importlib.util.find_spec("ensurepip") or shutil.which("apt-get"); \
 	print("%d.%d" % sys.version_info[:2])
-SYSTEM_PYTHON := /usr/bin/python3
+if_supported = $(if $(filter $(SUPPORTED_PYTHONS),$(shell $1 -c '$(PYTHON_PROBE)' 2>/dev/null)),$1)
 ifeq ($(PYTHON)$(realpath $(BIN)/python3),)
-ifneq ($(filter $(SUPPORTED_PYTHONS),$(shell $(SYSTEM_PYTHON) -c '$(PYTHON_PROBE)' 2>/dev/null)),)
-PYTHON := $(SYSTEM_PYTHON)
-endif
+PYTHON := $(firstword $(foreach each,$(PREFERRED_PYTHONS),$(call if_supported,$(each))) python3)
 endif
 # An existing virtual environment is first on PATH, so it keeps its Python.
 PYTHON ?= python3
@@ -24,7 +24,7 @@ PAGE := cluster/api/dashboard/page
 AUDIT_VENV := $(VENV)/audit
 BENCH_VENV := $(VENV)/bench
 # The benchmarks use the distribution's Python, whichever one the virtual environment has.
-BENCH_PYTHON ?= /usr/bin/$(notdir $(PYTHON))
+BENCH_PYTHON ?= $(firstword $(wildcard /usr/bin/$(notdir $(PYTHON))) /usr/bin/python3)
 NAME ?=
 SECONDS ?= 600
 SEED ?= 1
@@ -65,7 +65,7 @@ help:
 	@echo
 	@echo "Release"
 	@echo "  bench          Run the benchmarks and save the results (some: NAME='idle cli')"
-	@echo "  package        Build a deb and an rpm for each of PYTHONS (3.11 to 3.14) in dist/"
+	@echo "  package        Build a deb and an rpm for each of PYTHONS (3.11 to 3.15) in dist/"
 	@echo "  release-check  Run the release's suites and record the results (root; some: STAGES=guests)"
 	@echo "  release        Build the wheel, packages, SBOM and checksums of a commit (SIGNING_KEY=FILE)"
 
@@ -148,7 +148,8 @@ formats: setup-test
 # atheris has no wheel for every platform, so it is not among the development requirements.
 fuzz: setup
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || \
-		$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-fuzz.txt
+		$(BIN)/pip install -q --disable-pip-version-check --require-hashes -r deploy/requirements-fuzz.txt || \
+		{ echo "failed to install atheris: use x86-64 and PYTHON=python$(file <.python-version)"; exit 2; }
 	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) $(NAME)
 
 release-check: setup
@@ -201,7 +202,8 @@ lock:
 	printf 'editables\nhatchling\n' | uv pip compile -q --universal --python-version 3.11 \
 		--generate-hashes --constraint deploy/requirements-dev.txt \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-editable.txt
-	echo atheris==3.0.0 | uv pip compile -q --universal --python-version 3.11 --generate-hashes \
+	printf 'atheris<3.1; python_version<"3.12"\natheris; python_version>="3.12"\n' | \
+		uv pip compile -q --universal --python-version 3.11 --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --no-annotate - -o deploy/requirements-fuzz.txt
 	printf 'click-man\nnfpm\npackaging\nsetuptools\n' | uv pip compile -q --universal \
 		--python-version 3.11 --generate-hashes --constraint deploy/requirements-dev.txt \

@@ -30,7 +30,7 @@ REQUIRED_SUITES = {
         "docs/guides/attach.md",
     ),
     "test-patroni": ("deploy/examples/patroni", "docs/tutorial-postgres.md"),
-    "test-pythons": ("deploy/requirements*", "pyproject.toml"),
+    "test-pythons": (".python-version", "deploy/requirements*", "pyproject.toml"),
     "test-real-scenarios": ("tests/simulation/simulator/system",),
     "test-release-files": (
         "deploy/package",

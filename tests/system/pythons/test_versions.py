@@ -17,7 +17,7 @@ from tests.support.conda import MICROMAMBA, conda_install
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 CHECKOUT = Path(__file__).parents[3]
-VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 IMPORT_ALL = """
 import importlib, pkgutil
 for package in ("cluster", "dataplane", "gossip"):

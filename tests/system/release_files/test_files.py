@@ -26,7 +26,7 @@ from tests.release_check import CHECKOUT
 from tests.support.prerequisites import NAMESPACES, program, requires
 
 pytestmark = requires(NAMESPACES, *map(program, ("git", "ssh-keygen", "dpkg-deb", "rpm")))
-PYTHONS = os.environ.get("PYTHONS", "3.11 3.12 3.13 3.14").split()
+PYTHONS = os.environ.get("PYTHONS", "3.11 3.12 3.13 3.14 3.15").split()
 WHEEL = f"hivewire-{VERSION}-py3-none-any.whl"
 SBOM = f"hivewire-{VERSION}.cdx.json"
 PAGE = CHECKOUT / "cluster/api/dashboard/page"

@@ -105,20 +105,19 @@ def test_cores_are_limited_by_memory_and_cgroups(
 
 
 @requires(program("make"))
-def test_system_python_is_preferred_only_for_a_new_virtual_environment(tmp_path: Path) -> None:
+def test_preferred_python_is_chosen_only_for_a_new_virtual_environment(tmp_path: Path) -> None:
     def chosen(*variables: str) -> str:
         makefile = f"--file={CHECKOUT}/Makefile"
         command = ["env", "-u", "PYTHON", "-u", "MAKEFLAGS", "make", makefile, "--dry-run", "setup"]
         output = subprocess.check_output([*command, *variables], cwd=tmp_path, text=True)
         return output.partition(" -u deploy/setup")[0].split()[-1]
 
-    system = f"SYSTEM_PYTHON={tmp_path}/python"
-    assert chosen(system) == "python3"
-    write_files(tmp_path, {"python": "#!/bin/sh\necho $VERSION\n"})
-    (tmp_path / "python").chmod(0o755)
-    supported = "SYSTEM_PYTHON=env VERSION=3.11 ./python"
-    assert chosen("SYSTEM_PYTHON=env VERSION=3.10 ./python") == "python3"
-    assert chosen(supported) == "./python"
+    for version in ("3.10", "3.11", "3.15"):
+        write_files(tmp_path, {version: f"#!/bin/sh\necho {version}\n"})
+        (tmp_path / version).chmod(0o755)
+    assert chosen("PREFERRED_PYTHONS=./missing ./3.10") == "python3"
+    supported = "PREFERRED_PYTHONS=./missing ./3.10 ./3.15 ./3.11"
+    assert chosen(supported) == "./3.15"
     assert chosen(supported, "PYTHON=python3.12") == "python3.12"
     (tmp_path / ".venv/bin").mkdir(parents=True)
     (tmp_path / ".venv/bin/python3").symlink_to(sys.executable)
