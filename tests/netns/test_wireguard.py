@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import socket
+import subprocess
 import time
 from collections.abc import Generator
 from pathlib import Path
@@ -85,11 +85,9 @@ def test_stream_is_complete_while_control_requests_are_served(nodes: Nodes) -> N
         listener.listen()
         client.connect((str(nodes[1].inside), PORT))
         server, _ = listener.accept()
-        if (sender := os.fork()) == 0:
-            try:
-                client.sendall(os.urandom(1000) * (total // 1000))
-            finally:
-                os._exit(0)
+        client.setblocking(True)
+        command = ["head", f"--bytes={total}", "/dev/urandom"]
+        sender = subprocess.Popen(command, stdout=client.fileno())
         client.close()
         received, slowest_s = 0, 0.0
         with server:
@@ -99,7 +97,7 @@ def test_stream_is_complete_while_control_requests_are_served(nodes: Nodes) -> N
                     began = time.monotonic()
                     sidecars[1].peers()
                     slowest_s = max(slowest_s, time.monotonic() - began)
-    os.waitpid(sender, 0)
+    assert sender.wait() == 0
     assert received == total
     assert slowest_s < 2
     for sidecar in sidecars:
