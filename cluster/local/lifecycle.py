@@ -108,12 +108,12 @@ def start(
     network, holder = reserve_network()
     with holder, _hold_lock(layout) as lock:
         port_min = lowest_port()
-        directories = tuple(dict.fromkeys(map(str, (*shared, *_shared_by_default()))))
+        names = (str(it.absolute()) for it in (*shared, *_shared_by_default()))
         layout = replace(
             layout,
             host_network=network,
             published_port_min=port_min,
-            shared=directories,
+            shared=tuple(dict.fromkeys(names)),
             is_host_writable=is_host_writable,
         )
         save(layout)

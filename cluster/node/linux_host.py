@@ -123,6 +123,7 @@ class LinuxHost:
             mounts=mounts,
             hidden=self._config.private,
             shared=self._config.shared,
+            shared_links=self._config.shared_links,
             is_host_writable=self._config.is_host_writable,
             cgroups=self._cgroups,
             storage=mounts.storage,

@@ -43,6 +43,7 @@ class HostTaskDriver:
         *,
         hidden: Sequence[str],
         shared: Sequence[str],
+        shared_links: Sequence[tuple[str, str]],
         is_host_writable: bool,
     ) -> None:
         """Configure which host files tasks can access.
@@ -52,6 +53,7 @@ class HostTaskDriver:
         self._storage = storage
         self._private = tuple(hidden)
         self._shared = tuple(shared)
+        self._shared_links = tuple(shared_links)
         self._is_host_writable = is_host_writable
 
     async def prepare(
@@ -133,6 +135,7 @@ class HostTaskDriver:
         launch.layer = "" if changes_root else str(directory / prepare.LAYER)
         launch.hidden = self._hidden_paths()
         launch.shared = self._shared
+        launch.shared_links = self._shared_links
         launch.homes = _rootless_homes()
         launch.mounts = prepare.shim_mounts(prepare.load_mounts(directory))
         launch.files = prepare.shim_files(run_spec)

@@ -175,6 +175,7 @@ class SupervisedRuntime:
         mounts: TaskMounts | None = None,
         hidden: Sequence[Path] = (),
         shared: Sequence[Path] = (),
+        shared_links: Sequence[tuple[Path, Path]] = (),
         is_host_writable: bool = False,
         cgroups: Cgroups | None = None,
         launcher: Launcher | None = None,
@@ -190,6 +191,7 @@ class SupervisedRuntime:
             hidden: Other private files and directories of the node, which tasks must not see.
                 These paths have no symlinks.
             shared: Host directories that `host` tasks may read, also without symlinks.
+            shared_links: Paths with symlinks, each with the shared directory that it leads to.
             is_host_writable: Whether `host` tasks can read and write all host files except
                 `hidden`.
             cgroups: Hierarchies for the cgroups of tasks. Detected by default.
@@ -208,6 +210,7 @@ class SupervisedRuntime:
             self._storage,
             hidden=sorted({str(path) for path in (self._directory, *hidden)}),
             shared=[str(path) for path in shared],
+            shared_links=[(str(name), str(path)) for name, path in shared_links],
             is_host_writable=is_host_writable,
         )
         self._containers = ContainerDriver(images, self._storage)

@@ -320,6 +320,18 @@ def test_down_cleans_up_after_supervisor_is_killed(hostile_directory: Path) -> N
     assert not (hostile_directory / "executed").exists()
 
 
+def test_python_behind_a_symlink_in_a_private_directory_runs_tasks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both pyenv and uv keep such links in the home directory."""
+    link = tmp_path / "python"
+    link.symlink_to(sys.prefix)
+    monkeypatch.setattr(sys, "prefix", str(link))
+    monkeypatch.setattr(sys, "executable", str(link / "bin/python"))
+    with local_cluster(short_directory(), managers=1, workers=0) as layout:
+        assert str(link) in layout.shared  # `start` has run a task with that interpreter
+
+
 def test_interrupted_up_is_reported() -> None:
     directory = short_directory()
     up = subprocess.Popen(

@@ -57,7 +57,7 @@ def local() -> None:
 @click.option(
     "--share",
     "shared",
-    type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True),
+    type=click.Path(path_type=Path, file_okay=False, exists=True),
     multiple=True,
     metavar="DIR",
     help="Let tasks of the `host` image read DIR. The working directory is always "

@@ -84,6 +84,8 @@ class NodeConfig:
     Such tasks run programs from the host's file system, but normally cannot see private locations
     such as /home.
     """
+    shared_links: tuple[tuple[Path, Path], ...] = ()
+    """The configured and the resolved path of each shared directory for which they differ."""
     hidden: tuple[Path, ...] = ()
     """Paths hidden from all tasks, in addition to the node's own files.
 

@@ -158,12 +158,13 @@ async def check_paths(config: NodeConfig) -> NodeConfig:
         await _check_not_a_file(paths, "share", directory)
     if config.backups is not None:
         await _check_not_a_file(paths, "backup-dir", config.backups.directory)
-    shared = [await paths.resolve(it) for it in config.shared]
+    shared = {it: await paths.resolve(it) for it in config.shared}
     hidden = [await paths.resolve(it) for it in config.hidden]
     image_fault = await paths.storage.fault(config.image_root, is_written=False)
     return replace(
         config,
-        shared=tuple(shared),
+        shared=tuple(shared.values()),
+        shared_links=tuple((name, path) for name, path in shared.items() if name != path),
         hidden=tuple(hidden),
         resolved_images=await _resolve_images(paths, config),
         is_image_root_hung=image_fault is not None,

@@ -70,6 +70,7 @@ class ShimConfig:
         "root",
         "sandbox",
         "shared",
+        "shared_links",
         "sysctls",
         "unresponsive",
         "user",
@@ -98,6 +99,7 @@ class ShimConfig:
         hidden: tuple[str, ...] = (),
         homes: tuple[str, ...] = (),
         shared: tuple[str, ...] = (),
+        shared_links: Pairs = (),
         unresponsive: tuple[str, ...] = (),
         filter: bytes = b"",  # noqa: A002
         environment: Pairs = (),
@@ -140,6 +142,7 @@ class ShimConfig:
             homes: Additional directories to replace with empty ones, like /home. Only for
                 `HOST_ROOT`.
             shared: Host directories that the task may read. Only for `HOST_ROOT`.
+            shared_links: Host paths with symlinks, each with the shared directory that it leads to.
             unresponsive: Mount points of the host that hang. Only for `HOST_ROOT`.
             filter: Compiled seccomp filter. If empty, all system calls are allowed.
             environment: All environment variables, in order.
@@ -175,6 +178,7 @@ class ShimConfig:
         self.hidden = hidden
         self.homes = homes
         self.shared = shared
+        self.shared_links = shared_links
         self.unresponsive = unresponsive
         self.filter = filter
         self.environment = environment

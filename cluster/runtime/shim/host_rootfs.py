@@ -12,7 +12,7 @@ Invariants:
 - Paths that the node hides stay hidden, even inside a shared directory.
 - Nothing is looked up in a file system that hangs. Its root can be mounted without its server.
 """
-# ruff: noqa: PTH101, PTH103, PTH110, PTH112, PTH123
+# ruff: noqa: PTH101, PTH103, PTH110, PTH112, PTH123, PTH211
 
 from __future__ import annotations
 
@@ -68,6 +68,8 @@ def mount_host(config: ShimConfig, root: str) -> None:
             if os.path.isdir(target):
                 syscalls.mount("tmpfs", target, "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=64m")
         _mount_scratch(config.layer, root)
+        for name, path in sorted(config.shared_links):
+            _restore_link(config, root, name, path)
         for path in config.shared:
             _share(config, root, path)
     syscalls.make_nodev(root)  # before `hide`, whose /dev/null masks must stay readable
@@ -98,6 +100,24 @@ def _is_mountable(config: ShimConfig, root: str, path: str) -> bool:
     """Return whether the host's `path`, as seen below `root`, is a directory that is in reach."""
     hung = _hung_mount(config, path)
     return os.path.isdir(root + path) if hung is None else hung == path
+
+
+def _restore_link(config: ShimConfig, root: str, name: str, path: str) -> None:
+    """Make `name` lead to the shared directory `path`, if a private directory has covered it.
+
+    A second mount would be simpler, but would show the hidden paths inside the directory.
+    """
+    private = (*TMPFS_DIRECTORIES, *SCRATCH, *config.homes)
+    if not name.startswith(tuple(f"{it}/" for it in private)):
+        return
+    parent, _, base_name = name.rpartition("/")
+    directory = resolve(root, parent)
+    link = f"{directory}/{base_name}"
+    if link == root + path:  # the symlink is above the private directory, as with /home on OSTree
+        return
+    os.makedirs(directory, exist_ok=True)
+    with contextlib.suppress(FileExistsError):
+        os.symlink(path, link)
 
 
 def _share(config: ShimConfig, root: str, path: str) -> None:

@@ -28,6 +28,7 @@ launches = st.builds(
     cgroups=lists,
     hidden=lists,
     shared=lists,
+    shared_links=st.lists(st.tuples(texts, texts), max_size=4).map(tuple),
     filter=st.binary(max_size=50),
     environment=st.lists(st.tuples(texts, texts), max_size=4).map(tuple),
     files=st.lists(

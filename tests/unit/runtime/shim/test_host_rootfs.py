@@ -12,6 +12,7 @@ import pytest
 
 from cluster.linux import syscalls
 from cluster.runtime.shim.host_rootfs import other_disks
+from cluster.runtime.shim.rootfs import resolve
 from tests.support.prerequisites import USER_NAMESPACES, requires
 from tests.unit.runtime.shim.task_roots import (
     TASK_DIRECTORY,
@@ -110,6 +111,33 @@ def test_task_sees_programs_and_shared_directories_but_no_user_data(is_rootless:
         assert list(filter(task.shows, shown + private)) == shown
         assert all(task.has_flag(it, os.ST_NODEV) for it in shown)
         assert all(task.has_flag(it, os.ST_RDONLY) for it in shown[1:])
+
+
+@in_throwaway_root
+@rootful_and_rootless
+def test_shared_directory_is_reachable_by_its_configured_name(is_rootless: bool) -> None:
+    create_files("/opt/app/a", "/opt/app/keys/a", "/mnt/data/a", "/home/user/own/a")
+    Path("/opt/app/data").symlink_to("/mnt/data")
+    links = (
+        ("/home/user/app/data", "/mnt/data"),
+        ("/home/user/app", "/opt/app"),
+        ("/home/user/app/..", "/opt"),
+        ("/home/user/own/../own", "/home/user/own"),
+        ("/opt/app/data", "/mnt/data"),
+    )
+    with task_root(
+        is_rootless=is_rootless,
+        hidden=("/opt/app/keys",),
+        shared=tuple(path for _, path in links),
+        shared_links=links,
+    ) as task:
+
+        def shows(path: str) -> bool:
+            return Path(resolve(f"/proc/{task.pid}/root", path)).exists()
+
+        assert all(shows(f"/home/user/{name}/a") for name in ("app", "app/data", "own"))
+        assert not shows("/home/user/app/keys/a")
+    assert [it.name for it in Path("/home/user").iterdir()] == ["own"]
 
 
 @in_throwaway_root
