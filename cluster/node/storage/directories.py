@@ -17,7 +17,7 @@ from cluster.linux.state_version import FORMAT, StateVersionError, version_of
 VERSION_FILE = "version.json"
 """Holds the version of the files in a data root or run root that have none of their own."""
 VERSIONED_FILES = (
-    VERSION_FILE, "node.json", "volumes.json", "lock", "bootstrap", "raft/*",
+    VERSION_FILE, "node.json", "volumes.json", "mount-points.json", "lock", "bootstrap", "raft/*",
     "worker/state", "worker/image-copies.json", "worker/private-images.json",
     "tasks/*/image", "tasks/*/ended-image", "tasks/*/mounts.json", "tasks/*/user.json",
 )  # fmt: skip

@@ -44,6 +44,7 @@ FILES = {
     "version.json": json_file,
     "node.json": json_file,
     "volumes.json": json_file,
+    "mount-points.json": json_file,
     "images/names/a.json": json_file,
     "tasks/a/image": json_file,
     "run/version.json": json_file,
