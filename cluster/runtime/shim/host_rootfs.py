@@ -12,7 +12,7 @@ Invariants:
 - Paths that the node hides stay hidden, even inside a shared directory.
 - Nothing is looked up in a file system that hangs. Its root can be mounted without its server.
 """
-# ruff: noqa: PTH101, PTH103, PTH110, PTH112, PTH123, PTH211
+# ruff: noqa: PTH101, PTH103, PTH110, PTH112, PTH120, PTH123, PTH208, PTH211
 
 from __future__ import annotations
 
@@ -68,8 +68,7 @@ def mount_host(config: ShimConfig, root: str) -> None:
             if os.path.isdir(target):
                 syscalls.mount("tmpfs", target, "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=64m")
         _mount_scratch(config.layer, root)
-        for name, path in sorted(config.shared_links):
-            _restore_link(config, root, name, path)
+        _restore_links(config, root)
         for path in config.shared:
             _share(config, root, path)
     syscalls.make_nodev(root)  # before `hide`, whose /dev/null masks must stay readable
@@ -102,22 +101,26 @@ def _is_mountable(config: ShimConfig, root: str, path: str) -> bool:
     return os.path.isdir(root + path) if hung is None else hung == path
 
 
-def _restore_link(config: ShimConfig, root: str, name: str, path: str) -> None:
-    """Make `name` lead to the shared directory `path`, if a private directory has covered it.
+def _restore_links(config: ShimConfig, root: str) -> None:
+    """Make the configured names of shared directories work, if private directories cover them.
 
-    A second mount would be simpler, but would show the hidden paths inside the directory.
+    A second mount would be simpler, but would show the hidden paths inside a shared directory.
+    No symlink is followed here: it could lead out of `root`, or into a file system that hangs.
     """
-    private = (*TMPFS_DIRECTORIES, *SCRATCH, *config.homes)
-    if not name.startswith(tuple(f"{it}/" for it in private)):
-        return
-    parent, _, base_name = name.rpartition("/")
-    directory = resolve(root, parent)
-    link = f"{directory}/{base_name}"
-    if link == root + path:  # the symlink is above the private directory, as with /home on OSTree
-        return
-    os.makedirs(directory, exist_ok=True)
-    with contextlib.suppress(FileExistsError):
-        os.symlink(path, link)
+    links: dict[str, str] = {}
+    for private in (*TMPFS_DIRECTORIES, *SCRATCH, *config.homes):
+        directory = resolve(root, private)
+        if not os.path.isdir(directory) or os.listdir(directory):
+            continue  # a container that restarts keeps its temporary files, and so its links
+        for name, path in config.shared_links:
+            if name.startswith(f"{private}/") and ".." not in name.split("/"):
+                links[directory + name.removeprefix(private)] = path
+    for link, path in links.items():
+        is_behind_link = any(link.startswith(f"{other}/") for other in links)
+        is_mount_point = link == root + path  # /home itself is the symlink, as on OSTree
+        if not is_behind_link and not is_mount_point:
+            os.makedirs(os.path.dirname(link), exist_ok=True)
+            os.symlink(path, link)
 
 
 def _share(config: ShimConfig, root: str, path: str) -> None:

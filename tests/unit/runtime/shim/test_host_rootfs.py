@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import shutil
 import stat
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -113,31 +116,75 @@ def test_task_sees_programs_and_shared_directories_but_no_user_data(is_rootless:
         assert all(task.has_flag(it, os.ST_RDONLY) for it in shown[1:])
 
 
+def create_link(name: str, target: str) -> None:
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).symlink_to(target)
+
+
+def sharing(*names: str) -> dict[str, Any]:
+    """Return the launch parameters of a daemon that is configured to share directories."""
+    paths = {name: os.path.realpath(name) for name in names}
+    links = tuple((name, path) for name, path in paths.items() if name != path)
+    return {"shared": tuple(paths.values()), "shared_links": links}
+
+
+def reaches(pid: int, path: str) -> bool:
+    """Return whether a path exists for a process, with its symlinks resolved in that root."""
+    return Path(resolve(f"/proc/{pid}/root", path)).exists()
+
+
 @in_throwaway_root
 @rootful_and_rootless
 def test_shared_directory_is_reachable_by_its_configured_name(is_rootless: bool) -> None:
-    create_files("/opt/app/a", "/opt/app/keys/a", "/mnt/data/a", "/home/user/own/a")
-    Path("/opt/app/data").symlink_to("/mnt/data")
-    links = (
-        ("/home/user/app/data", "/mnt/data"),
-        ("/home/user/app", "/opt/app"),
-        ("/home/user/app/..", "/opt"),
-        ("/home/user/own/../own", "/home/user/own"),
-        ("/opt/app/data", "/mnt/data"),
-    )
+    mount_disks("/second")
+    create_files("/second/app/a", "/second/app/keys/a", "/mnt/data/a")
+    create_link("/home/user/app", "/second/app")
+    create_link("/second/app/data", "/mnt/data")
+    names = ("/home/user/app/data", "/home/user/app")
     with task_root(
-        is_rootless=is_rootless,
-        hidden=("/opt/app/keys",),
-        shared=tuple(path for _, path in links),
-        shared_links=links,
+        is_rootless=is_rootless, hidden=("/second/app/keys",), **sharing(*names)
     ) as task:
+        assert all(reaches(task.pid, f"{name}/a") for name in names)
+        assert not reaches(task.pid, "/home/user/app/keys/a")
 
-        def shows(path: str) -> bool:
-            return Path(resolve(f"/proc/{task.pid}/root", path)).exists()
 
-        assert all(shows(f"/home/user/{name}/a") for name in ("app", "app/data", "own"))
-        assert not shows("/home/user/app/keys/a")
-    assert [it.name for it in Path("/home/user").iterdir()] == ["own"]
+@in_throwaway_root
+@rootful_and_rootless
+@pytest.mark.parametrize("homes", ["/var/home", "/second/home"])
+def test_directories_are_shared_if_home_is_a_symlink(is_rootless: bool, homes: str) -> None:
+    mount_disks("/second")
+    create_files(f"{homes}/user/app/a", "/opt/python/a")
+    with suppress(FileNotFoundError):
+        Path("/home").rmdir()
+    create_link("/home", homes)
+    create_link("/home/user/python", "/opt/python")
+    with task_root(
+        is_rootless=is_rootless, **sharing("/home/user/app", "/home/user/python")
+    ) as task:
+        assert reaches(task.pid, "/home/user/app/a")
+        assert reaches(task.pid, "/opt/python/a")
+
+
+@in_throwaway_root
+def test_shared_name_with_a_parent_reference_exposes_no_hidden_path() -> None:
+    create_files("/home/user/app/keys/a", "/opt/x/y/a", "/opt/x/app/a")
+    create_link("/home/user/link", "/opt/x/y")
+    names = ("/home/user/link/../app", "/home/user/app", "/home/user")
+    with task_root(hidden=("/home/user/app/keys",), **sharing(*names)) as task:
+        assert not any(task.shows(f"{it}/app/keys/a") for it in ("/opt/x", "/home/user"))
+
+
+@in_throwaway_root
+def test_restarted_task_keeps_what_it_made_of_a_link_in_its_temporary_files() -> None:
+    scratch = "/var/tmp/d"  # noqa: S108
+    create_files("/opt/app/a")
+    create_link(f"{scratch}/app", "/opt/app")
+    with task_root(is_rootless=True, **sharing(f"{scratch}/app")) as task:
+        assert reaches(task.pid, f"{scratch}/app/a")
+        shutil.rmtree(task.path(scratch))
+        task.path(scratch).touch()
+    with task_root(is_rootless=True, **sharing(f"{scratch}/app")) as task:
+        assert task.path(scratch).is_file()
 
 
 @in_throwaway_root
