@@ -180,3 +180,9 @@ def test_outage_is_overdue_if_a_replica_is_lost_while_the_other_one_starts() -> 
     (node,) = (it.node for it in world.tasks() if it.slot == 2)
     world.handle(f"node {node} state=down\ndecide")
     assert outage_of(world) == Outage(world.now - CHANGE_TIMEOUT_S, has_served=True)
+
+
+def test_loss_of_a_node_whose_replica_had_ended_does_not_date_the_outage() -> None:
+    world = world_of("node a\nnode b\nservice web mode=global\nrun\nreport web.a#1 failed\ndecide")
+    world.handle("report web.b#1 failed\nnode a state=down\ndecide")
+    assert outage_of(world) == Outage(world.now, has_served=True)

@@ -151,6 +151,9 @@ async def test_counters_never_decrease_until_the_task_restarts(
     assert await written(12, 0) == 117
     reader.forget("t")
     assert await written(1, 0) == 1
+    for pid in (1, 2):
+        (tmp_path / f"{pid}/io").unlink()
+    assert [await written(), await written(3, 0)] == [None, 3], "they are unreadable for a while"
 
 
 async def test_exec_processes_are_not_counted_twice_with_cgroup_v2(tmp_path: Path) -> None:

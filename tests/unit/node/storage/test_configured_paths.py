@@ -157,6 +157,16 @@ def test_daemon_starts_with_the_same_paths_while_their_disk_is_late_or_hung(
         assert runner.run(check_paths(config)) == checked
 
 
+async def test_shared_directory_keeps_its_name_if_that_has_a_symlink(
+    config: NodeConfig, tmp_path: Path
+) -> None:
+    plain, link, target = (tmp_path / name for name in ("plain", "link", "target"))
+    link.symlink_to(target)
+    checked = await check_paths(replace(config, shared=(plain, link)))
+    assert checked.shared == (plain, target)
+    assert checked.shared_links == ((link, target),)
+
+
 async def test_wrong_path_on_an_available_disk_is_rejected(config: NodeConfig) -> None:
     file = config.data_root / "file"
     file.touch()

@@ -175,6 +175,17 @@ def test_shared_name_with_a_parent_reference_exposes_no_hidden_path() -> None:
 
 
 @in_throwaway_root
+@rootful_and_rootless
+@pytest.mark.parametrize("name", ["/opt/current", f"/home/{'../' * 20}opt/current"])
+def test_link_outside_the_private_directories_is_left_alone(is_rootless: bool, name: str) -> None:
+    create_files("/opt/app/a", "/home/user/a")
+    create_link("/opt/current", "/opt/app")
+    with task_root(is_rootless=is_rootless, **sharing(name)) as task:
+        assert reaches(task.pid, "/opt/current/a")
+        assert not any(task.path("/home").iterdir())
+
+
+@in_throwaway_root
 def test_restarted_task_keeps_what_it_made_of_a_link_in_its_temporary_files() -> None:
     scratch = "/var/tmp/d"  # noqa: S108
     create_files("/opt/app/a")
