@@ -155,11 +155,13 @@ class Site:
         if not wheels.exists():
             tags = ("manylinux_2_28", "manylinux_2_17", "manylinux2014")  # as in the recipe
             platforms = [f"--platform={tag}_{platform.machine()}" for tag in tags]
+            selected = self._shared / "requirements.txt"
+            select = (sys.executable, CHECKOUT / "deploy/package/requirements.py")
             for lock in _LOCKS:
+                selected.write_text(_output(*select, CHECKOUT / "deploy" / lock, python))
                 _output(
                     *_PIP, "download", "--no-deps", "--no-build-isolation", "--dest", wheels,
-                    *platforms, "-r", CHECKOUT / "deploy" / lock,
-                    "--python-version", python,
+                    *platforms, "-r", selected, "--python-version", python,
                 )  # fmt: skip
         settings = f"[global]\nno-index = true\nfind-links = {_SHARED}/{wheels.name}\n"
         host.run("rm -rf /etc/xdg/pip; cat >/etc/pip.conf", stdin=settings)
