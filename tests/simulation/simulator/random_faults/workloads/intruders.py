@@ -140,7 +140,8 @@ async def expect_rejected_token(operator: Operator, token: str) -> None:
 
 
 def _manager_requests(operator: Operator, thief: Thief) -> dict[str, Attack]:
-    victim = operator.rng.choice(sorted(latest_state(operator.machines).nodes))
+    nodes = sorted(latest_state(operator.machines).nodes)  # none while no manager is running
+    victim = operator.rng.choice(nodes or [thief.identity.node])
     raft_join = requests.RaftJoinRequest(_address(thief.host))
     challenge = Challenge(victim, b"", thief.host.address)
     return {
