@@ -358,7 +358,9 @@ class TaskManager:
                 logger.exception("failed to remove unassigned task, retrying: task=%s", task_id)
                 await asyncio.sleep(UNASSIGNED_RETRY_S)
             else:
-                return
+                break
+        self._inherited.end_removal(task_id)
+        self._check_has_left()
 
     def _update_network_soon(self) -> None:
         """Schedule one `_update_network` for all changes in this turn of the event loop."""
@@ -398,7 +400,8 @@ class TaskManager:
 
     def _check_has_left(self) -> None:
         has_plan = self.node.info is not None and self.network.plan != NodePlan()
-        if self._is_leaving and not self._tasks.runners and not has_plan:
+        has_tasks = self._tasks.runners or self._inherited.is_busy
+        if self._is_leaving and not has_tasks and not has_plan:
             self._has_left.set()
 
     async def _save_changes(self) -> None:
@@ -499,7 +502,7 @@ class TaskManager:
     def has_processes(self) -> bool:
         """Whether any task may still be running, or is being started."""
         tasks = self._tasks.local_tasks()
-        return not self._inherited.is_listed or any(it.may_have_process for it in tasks)
+        return self._inherited.is_busy or any(it.may_have_process for it in tasks)
 
     @property
     def has_last_replica(self) -> bool:

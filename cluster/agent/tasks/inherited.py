@@ -19,6 +19,12 @@ class InheritedTasks:
         """The number of tasks whose runners have found a running process."""
         self._unclaimed = set[str]()
         self._stopping = set[str]()
+        self._removing = set[str]()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the tasks have yet to be listed, or an abandoned one is still being removed."""
+        return not self.is_listed or bool(self._removing)
 
     @property
     def is_any_stopping(self) -> bool:
@@ -41,8 +47,13 @@ class InheritedTasks:
         abandoned = sorted(self._unclaimed)
         self._unclaimed.clear()
         self._stopping.update(abandoned)
+        self._removing.update(abandoned)
         return abandoned
 
     def mark_stopped(self, task_id: str) -> None:
         """Record that an abandoned task has no process anymore."""
         self._stopping.discard(task_id)
+
+    def end_removal(self, task_id: str) -> None:
+        """Record that an abandoned task is removed, or that the last attempt has failed."""
+        self._removing.discard(task_id)

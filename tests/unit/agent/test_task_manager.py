@@ -848,6 +848,21 @@ async def test_leave_removes_all_tasks_and_the_data_plane(tmp_path: Path) -> Non
 
 
 @virtual
+async def test_leave_removes_a_task_that_the_last_daemon_did_not_record(tmp_path: Path) -> None:
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(ONE))
+        await wait_until(lambda: task_manager.stats().tasks.get(S.RUNNING) == 1)
+    for saved in tmp_path.rglob("state"):  # noqa: ASYNC240
+        saved.unlink()
+    async with bench.task_manager() as task_manager:
+        await asyncio.sleep(1)
+        await task_manager.leave()
+        assert await bench.runtime.adopt() == []
+
+
+@virtual
 async def test_leaving_node_ignores_new_assignments(tmp_path: Path) -> None:
     # The managers react to the stopped task by assigning its successor to the same node.
     bench = Bench(tmp_path)
