@@ -68,7 +68,7 @@ def test_wildcard_and_unreachable_hostnames_are_served(tmp_path: Path) -> None:
             lambda: {name: served_by(m1, name, trusted) for name in expected} == expected,
         )
         error = "acme-dns-hook present _acme-challenge.broken.test failed: exit status 7"
-        assert error in m1.hivewire("service inspect broken")
+        wait_until("the error is shown", lambda: error in m1.hivewire("service inspect broken"))
 
         m1.hivewire("service rm broken")
         calls = (tmp_path / "hook.calls").read_text
