@@ -68,7 +68,8 @@ def mount_host(config: ShimConfig, root: str) -> None:
             if os.path.isdir(target):
                 syscalls.mount("tmpfs", target, "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=64m")
         _mount_scratch(config.layer, root)
-        _restore_links(config, root)
+        if config.shared_links:
+            _restore_links(config, root)
         for path in config.shared:
             _share(config, root, path)
     syscalls.make_nodev(root)  # before `hide`, whose /dev/null masks must stay readable
@@ -105,7 +106,8 @@ def _restore_links(config: ShimConfig, root: str) -> None:
     """Make the configured names of shared directories work, if private directories cover them.
 
     A second mount would be simpler, but would show the hidden paths inside a shared directory.
-    No symlink is followed here: it could lead out of `root`, or into a file system that hangs.
+    Below a private directory, no symlink is followed: it could lead out of `root`, or into a file
+    system that hangs.
     """
     links: dict[str, str] = {}
     for private in (*TMPFS_DIRECTORIES, *SCRATCH, *config.homes):
