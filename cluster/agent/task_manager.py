@@ -54,7 +54,7 @@ from cluster.agent.tasks.table import TaskTable, may_overlap
 from cluster.aio.task_group import TaskGroup
 from cluster.endpoint_records.records import Phase
 from cluster.model.assignment import Assignment, ClusterInfo
-from cluster.model.errors import AgentStoppedError
+from cluster.model.errors import AgentStoppedError, UnavailableError
 from cluster.model.ids import FileId, NodeId, TaskId
 from cluster.model.labels import ServiceSettings
 from cluster.model.standalone import ProcessHistory
@@ -261,11 +261,16 @@ class TaskManager:
         """Stop and remove all tasks, tear down the data plane, and wait until that is done.
 
         `run` must be running, and keeps running afterwards.
+
+        Raises:
+            UnavailableError: If a task of a previous daemon could not be stopped.
         """
         self.set_assignment(Assignment())
         self._is_leaving = True
         self._update_network()
         await self._has_left.wait()
+        if self._inherited.is_any_stopping:
+            raise UnavailableError("failed to stop a task: see the daemon's log, and try again")
 
     def shut_down(self) -> None:
         """Begin to drain and stop all tasks, and start no more. This needs no manager."""

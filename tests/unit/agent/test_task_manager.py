@@ -8,6 +8,7 @@ from copy import deepcopy
 from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -21,6 +22,7 @@ from cluster.endpoint_records.records import INGRESS_SCOPE, Phase
 from cluster.linux.atomic_file import next_of
 from cluster.model.assignment import Assignment, FileContent
 from cluster.model.container import ContainerOptions, FileReference, HealthCheck, NodeNetwork
+from cluster.model.errors import UnavailableError
 from cluster.model.faults import Fault, FaultKind
 from cluster.model.ids import FileId, NodeId
 from cluster.model.labels import (
@@ -847,8 +849,7 @@ async def test_leave_removes_all_tasks_and_the_data_plane(tmp_path: Path) -> Non
         assert await bench.runtime.adopt() == []
 
 
-@virtual
-async def test_leave_removes_a_task_that_the_last_daemon_did_not_record(tmp_path: Path) -> None:
+async def bench_with_unrecorded_task(tmp_path: Path) -> Bench:
     bench = Bench(tmp_path)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
@@ -856,8 +857,26 @@ async def test_leave_removes_a_task_that_the_last_daemon_did_not_record(tmp_path
         await wait_until(lambda: task_manager.stats().tasks.get(S.RUNNING) == 1)
     for saved in tmp_path.rglob("state"):  # noqa: ASYNC240
         saved.unlink()
+    return bench
+
+
+@virtual
+async def test_leave_removes_a_task_that_the_last_daemon_did_not_record(tmp_path: Path) -> None:
+    bench = await bench_with_unrecorded_task(tmp_path)
     async with bench.task_manager() as task_manager:
         await asyncio.sleep(1)
+        await task_manager.leave()
+        assert await bench.runtime.adopt() == []
+
+
+@virtual
+async def test_leave_fails_while_an_unrecorded_task_cannot_be_stopped(tmp_path: Path) -> None:
+    bench = await bench_with_unrecorded_task(tmp_path)
+    with mock.patch.object(bench.runtime, "stop", side_effect=OSError("injected")):
+        async with bench.task_manager() as task_manager:
+            with pytest.raises(UnavailableError, match="failed to stop a task"):
+                await task_manager.leave()
+    async with bench.task_manager() as task_manager:
         await task_manager.leave()
         assert await bench.runtime.adopt() == []
 
