@@ -14,7 +14,7 @@ write_files:
     content: |
       #!/bin/sh
       packages=https://packages.example.com/hivewire  # URL of the output of `make package`
-      version=0.6.0
+      version=0.7.0
       manager=manager.example.com:2377
       token=SWMTKN-1-REPLACE-ME                       # hivewire swarm join-token -q worker
 

@@ -27,9 +27,9 @@ from cluster.model.errors import FailedPreconditionError
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
-LEVEL = 3
+LEVEL = 4
 """The level of this release. Raise it once in each release that adds to the cluster state."""
-PREVIOUS_LEVEL = 2
+PREVIOUS_LEVEL = 3
 """The level of the previous release, which is the only other one that this release talks to."""
 LEVEL_MAX = 2**16
 

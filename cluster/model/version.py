@@ -1,6 +1,6 @@
 """The version of hivewire, as a constant to avoid loading `importlib.metadata` at startup."""
 
-VERSION = "0.6.0"
+VERSION = "0.7.0"
 """The release version. A test checks that it matches pyproject.toml."""
 
 _DOCKER_PREFIX = "28.3.0+hivewire."
@@ -8,7 +8,7 @@ _DOCKER_PREFIX = "28.3.0+hivewire."
 
 
 def docker_version(release: str) -> str:
-    """Return the version that the API reports to Docker's clients, such as `28.3.0+hivewire.0.6.0`.
+    """Return the version that the API reports to Docker's clients, such as `28.3.0+hivewire.0.7.0`.
 
     Clients compare it with Docker's releases to detect features. Nodes never exchange it.
     """

@@ -12,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-RELEASE = "0.5.0"
+RELEASE = "0.6.0"
 """The release that the current code must talk to."""
 OLDEST_RELEASE = "0.4.0"
 """The oldest release whose files and tasks a cluster may still have."""
