@@ -14,11 +14,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from random import Random
 
-from cluster.control import moves, orchestrator, outages, reaper, stateful
+from cluster.control import moves, orchestrator, outages, reaper
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
 from cluster.control.standalone import containers as standalone
+from cluster.control.volumes import bindings
 from cluster.control.volumes import moves as volume_moves
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
@@ -62,14 +63,14 @@ def decide_all(
         lambda state: reaper.orphan_tasks(state, now),
         lambda state: reaper.end_unassigned_tasks(state, now),
         lambda state: standalone.enforce_constraints(state, now),
-        lambda state: stateful.adopt(state, services),
+        lambda state: bindings.adopt(state, services),
         lambda state: volume_moves.stop_users(state, now, rng),
         lambda state: moves.keep_placed(state, services),
         # Create the missing tasks, give them addresses, and choose their nodes.
         lambda state: orchestrator.decide(state, now, rng, services),
         lambda state: allocator.decide(state, now, services, index, barrier),
         lambda state: assign.decide(state, now, barrier),
-        lambda state: stateful.record_images(state, services),
+        lambda state: bindings.record_images(state, services),
         # Record an outage while the task that served last still exists.
         lambda state: outages.decide(state, now, services),
         # Trim the history of tasks that have ended.

@@ -4,8 +4,7 @@ A *volume binding* records which node stores a replica's local volume. An *at-mo
 such as a database, must never have two tasks running at the same time.
 
 The scheduler consults `StatefulPlacement` before it assigns any task, so both rules hold regardless
-of why the task was created. `adopt` adds the bindings of replicas that were scheduled by an earlier
-release or before a label changed.
+of why the task was created. `cluster.control.volumes.bindings` records the bindings.
 
 Invariants:
 - A binding is committed before, or together with, the assignment of the task to its node.
@@ -18,27 +17,31 @@ from __future__ import annotations
 
 import shlex
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
 from typing import NamedTuple
 
 from cluster.control.derived_jobs import is_interrupted, rival_tasks
-from cluster.control.slots import is_live, slots_of
+from cluster.control.slots import is_live
+from cluster.control.volumes.bindings import (
+    bindings_for,
+    last_scheduled,
+    recorded_binding,
+    unrecorded_bindings,
+)
 from cluster.model.container import Mount
 from cluster.model.faults import FaultKind
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks, node_name
 from cluster.model.service import Service
-from cluster.model.task import Task, TaskState, default_hostname, is_standalone, slot_name
+from cluster.model.task import Task, is_standalone, slot_name
 from cluster.model.volume import (
-    LAST_IMAGES,
     RESTORED,
     VolumeBinding,
     is_at_most_one,
-    keeps_identity,
     local_mounts,
     mounted_volumes,
     volume_name,
@@ -73,24 +76,6 @@ class _Placed(NamedTuple):
     node: NodeId
 
 
-def adopt(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the changes that create the missing volume bindings of already scheduled tasks.
-
-    A volume binding records which node stores a replica's volume. The scheduler normally creates it
-    when it assigns the task. It is missing if the service was exempt at that time because of the
-    label `hivewire.node-bound=false`. A binding from an earlier release lacks its hostname.
-
-    Args:
-        snapshot: The cluster state.
-        services: The services to process, or None for all.
-    """
-    return [
-        PutVolumeBinding(binding)
-        for service in (snapshot.services if services is None else services)
-        for binding in unrecorded_bindings(snapshot, service)
-    ]
-
-
 def takes_bound_tasks(node: Node) -> bool:
     """Return whether a node can start the replicas whose local volumes it stores.
 
@@ -102,8 +87,8 @@ def takes_bound_tasks(node: Node) -> bool:
 
 def is_bound_to(snapshot: Snapshot, task: Task, node: Node) -> bool:
     """Return whether `snapshot` records that `node` stores a local volume of `task`'s replica."""
-    for binding in _bindings_for(snapshot, task, node):
-        recorded = _recorded(snapshot, binding)
+    for binding in bindings_for(snapshot, task, node):
+        recorded = recorded_binding(snapshot, binding)
         if recorded is not None and recorded.node == node.id and not recorded.is_released:
             return True
     return False
@@ -367,7 +352,7 @@ class StatefulPlacement:
         if is_standalone(task):  # workers create these, so they must not affect placement
             return [], ""
         self._assigned[slot_name(task)] = _Placed(task, node.id)
-        bindings = _bindings_for(self._snapshot, task, node)
+        bindings = bindings_for(self._snapshot, task, node)
         hostname = ""
         if bindings and keeps_hostname(self._snapshot, task):
             self._adopt(task.service)
@@ -376,7 +361,7 @@ class StatefulPlacement:
         changes: list[Change] = []
         for binding in bindings:
             self._added[binding.volume][binding.owner] = binding
-            if _recorded(self._snapshot, binding) != binding:
+            if recorded_binding(self._snapshot, binding) != binding:
                 changes.append(PutVolumeBinding(binding))
         return changes, hostname
 
@@ -557,7 +542,7 @@ class StatefulPlacement:
         return [
             _Placed(task, task.node)
             for service in volume_readers(self._snapshot)
-            for task in groups.get(service, NO_TASKS).derive(_last_scheduled)
+            for task in groups.get(service, NO_TASKS).derive(last_scheduled)
             if task.node
         ]
 
@@ -617,94 +602,3 @@ def _running_by_slot(tasks: Group) -> dict[str, _Placed]:
 
 def _slots_in_use(tasks: Group) -> set[str]:
     return {slot_name(it) for it in tasks.values() if may_be_running(it) and not it.standby_for}
-
-
-def _last_scheduled(tasks: Group) -> list[Task]:
-    """Return each slot's latest task that has mounts and may have started."""
-    scheduled = (
-        task
-        for task in tasks.values()
-        if task.spec.mounts
-        and task.gateway_host  # it gets this when it is assigned, and keeps it when it ends
-        and not task.standby_for
-        and task.status.state is not TaskState.REJECTED
-        and not is_standalone(task)
-    )
-    return [slot.newest for slot in slots_of(scheduled).values()]
-
-
-def record_images(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the changes that give each binding the image of its replica's latest task.
-
-    Args:
-        snapshot: The cluster state.
-        services: The services to process, or None for all.
-    """
-    if snapshot.level < LAST_IMAGES.level:  # COMPAT(0.5): its managers would drop the image.
-        return []
-    return [
-        PutVolumeBinding(binding)
-        for service in (snapshot.services if services is None else services)
-        for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(_last_scheduled)
-        for binding in _with_new_image(snapshot, task)
-    ]
-
-
-def _with_new_image(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
-    """Yield the bindings of a task's replica that lack its image, with that image."""
-    settings = service_settings(snapshot, task)
-    is_kept = "@" in task.spec.image and keeps_identity(task, settings)
-    image = task.spec.image if is_kept else ""
-    for volume in written_volumes(task, settings):
-        recorded = snapshot.volumes.get(volume, {}).get(slot_name(task))
-        if recorded is None or recorded.is_released or recorded.image == image:
-            continue
-        if not locked_nodes(snapshot, volume):  # or it could undo a move that completes meanwhile
-            yield replace(recorded, image=image)
-
-
-def unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
-    """Yield the volume bindings that a service's tasks imply but the snapshot lacks.
-
-    A live task overrides an existing binding. An ended task only adds a missing one, or a missing
-    hostname.
-    """
-    if service not in snapshot.services:
-        return
-    for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(_last_scheduled):
-        yield from _unrecorded_by_task(snapshot, task)
-
-
-def _unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
-    hostname = default_hostname(task) if keeps_hostname(snapshot, task) else ""
-    node = snapshot.nodes.get(task.node) if task.node else None
-    implied = {it.volume: it for it in _bindings_for(snapshot, task, node)} if node else {}
-    for volume in written_volumes(task, service_settings(snapshot, task)):
-        binding = implied.get(volume)
-        if binding is not None and (is_live(task) or _recorded(snapshot, binding) is None):
-            binding = replace(binding, hostname=hostname or binding.hostname)
-            if binding != _recorded(snapshot, binding):
-                yield binding
-            continue
-        # The task's node may be gone, but a restore of its data still needs the hostname.
-        recorded = snapshot.volumes.get(volume, {}).get(slot_name(task))
-        if recorded is None or recorded.is_released or locked_nodes(snapshot, volume):
-            continue  # writing a binding back could undo a move that completes meanwhile
-        if hostname and not recorded.hostname:
-            yield replace(recorded, hostname=hostname)
-
-
-def _bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
-    """Return the bindings of a task on a node, with the hostname and image recorded so far."""
-    # A derived job is short-lived, so it binds its volumes on behalf of its parent.
-    service = task.service_settings.job_of or task.service_name
-    bindings: list[VolumeBinding] = []
-    for volume in written_volumes(task, service_settings(snapshot, task)):
-        binding = VolumeBinding(volume, service, task.slot, node.id, node_name(node))
-        recorded = _recorded(snapshot, binding) or binding
-        bindings.append(replace(binding, hostname=recorded.hostname, image=recorded.image))
-    return bindings
-
-
-def _recorded(snapshot: Snapshot, binding: VolumeBinding) -> VolumeBinding | None:
-    return snapshot.volumes.get(binding.volume, {}).get(binding.owner)

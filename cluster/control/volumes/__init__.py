@@ -1,1 +1,1 @@
-"""Decides when a volume may be moved, restored or deleted (pure)."""
+"""Records volume bindings, and decides when a volume may be moved, restored or deleted (pure)."""
