@@ -82,8 +82,7 @@ class GossipProtocol:
         """
         core = self._core = Core(
             node_id=node_id,
-            # COMPAT(0.5): that release does not let a member with an odd incarnation roam.
-            incarnation=2 * (rng.getrandbits(62) | 1),
+            incarnation=rng.getrandbits(63) | 1,
             config=config,
             keys=keys,
             rng=rng,

@@ -28,7 +28,7 @@ from cluster.control.slots import (
 )
 from cluster.model.ids import ServiceId
 from cluster.model.node import NodeState
-from cluster.model.service import OUTAGES, Outage, Service
+from cluster.model.service import Outage, Service
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, is_interruption, is_power_loss
 from cluster.model.thresholds import CHANGE_TIMEOUT_S
@@ -50,8 +50,6 @@ def decide(
         now: Unix time in seconds.
         services: The services to process, or None for all.
     """
-    if snapshot.level < OUTAGES.level:
-        return []
     changes: list[Change] = []
     for key in snapshot.services if services is None else services:
         if (service := snapshot.services.get(key)) is None:

@@ -148,7 +148,6 @@ def cluster_info(snapshot: Snapshot) -> ClusterInfo:
         issuer=sha256(cluster.signer.certificate).digest(),
         serves_ipv6=cluster.spec.serves_ipv6,
         level=snapshot.level,
-        reports_nat=True,
     )
 
 

@@ -291,8 +291,6 @@ class ClusterInfo:
     """Each network with attach constraints, and the indexes of the nodes that meet them."""
     level: int = 0
     """The cluster's protocol level (see `cluster.model.protocol_level`)."""
-    # COMPAT(0.5): without this, `doctor` on such a node reports unreachable ports only as warnings.
-    reports_nat: bool = False
 
     @property
     def ingress_mtu(self) -> int | None:

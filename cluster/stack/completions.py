@@ -23,11 +23,6 @@ from cluster.terminal.service_status import is_job, status_of
 _POLICY = "TaskTemplate.RestartPolicy"
 _CONDITION = f"{_POLICY}.Condition"
 _UNDECLARED = "it has exited with status 0, but is not declared as a one-off task"
-_POLICY_IGNORED_LEVEL = 3
-_WOULD_REPEAT = (
-    "it has completed, and a manager of release 0.5 would run it again for its new restart policy. "
-    "Finish the upgrade first, or keep its policy. The default policy is `restart: on-failure`"
-)
 
 
 class Completions:
@@ -40,11 +35,7 @@ class Completions:
     """
 
     def __init__(
-        self,
-        stack: Stack,
-        existing: Mapping[str, JsonObject],
-        tasks: Sequence[JsonObject],
-        nodes: Sequence[JsonObject],
+        self, stack: Stack, existing: Mapping[str, JsonObject], tasks: Sequence[JsonObject]
     ) -> None:
         """Find the completed services of a stack.
 
@@ -52,9 +43,7 @@ class Completions:
             stack: The desired stack.
             existing: Its deployed services, by name.
             tasks: Their tasks that have the current spec.
-            nodes: The cluster's nodes.
         """
-        self._nodes = nodes
         self._stack = stack
         self._existing = existing
         self._desired = {str(it["Name"]): JsonObject(it) for it in stack.services}
@@ -95,13 +84,6 @@ class Completions:
         policy = self._existing[name].get(f"Spec.{_POLICY}")
         task = JsonObject(desired).fields("TaskTemplate") | {"RestartPolicy": policy}
         return {**desired, "TaskTemplate": task}
-
-    # COMPAT(0.5): its managers replace a completed task whose restart policy has changed.
-    def policy_refusal(self) -> str:
-        """Return why a completed task must keep its restart policy for now, or an empty string."""
-        # Any node may become the leader.
-        levels = (it.number("Description.Engine.ProtocolLevel") for it in self._nodes)
-        return _WOULD_REPEAT if min(levels) < _POLICY_IGNORED_LEVEL else ""
 
     def refusal(self, name: str) -> str:
         """Return why a service must not be deployed as its file has it, or an empty string."""

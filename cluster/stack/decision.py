@@ -60,7 +60,7 @@ def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> De
     declared = _declared_paths(images, observed)
     stack = _with_defaults_and_mounts(inputs, observed, declared)
     if inputs.project.uses_name:
-        check_renamed_sources(stack, observed.deployed, observed.nodes)
+        check_renamed_sources(stack, observed.deployed)
     stack = _volume_decider(stack, observed).decide(declared, observed.node_volumes, frozen)
     stack = replace(stack, services=with_shared_volumes(stack.services))
     stack = replace(stack, notes=[*stack.notes, *_policy_notes(stack, inputs, observed)])

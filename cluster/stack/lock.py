@@ -45,9 +45,7 @@ _START_LABEL = "com.docker.stack.start"
 
 def read_start(daemon: Client) -> int:
     """Return the start of this command. Call it before anything that can be slow."""
-    found = daemon.find("/hivewire/raft-index")
-    # COMPAT(0.5): its managers lack this route.
-    return UNKNOWN_START if found is None else found.number("Index")
+    return daemon.get("/hivewire/raft-index").number("Index")
 
 
 def start_labels(start: int) -> dict[str, str]:

@@ -50,7 +50,7 @@ def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None)
     )
     stack = with_deployed_defaults(stack, services)
     started = started_tasks(services, tasks.items(), nodes.items())
-    completions = Completions(stack, services, current_tasks.items(), nodes.items())
+    completions = Completions(stack, services, current_tasks.items())
 
     requests = image_requests(inputs, services, bindings.items())
     known: Mapping[str, Lookup] = earlier.images.lookups if earlier else {}

@@ -136,8 +136,6 @@ class ServicePlanner:
             lines = [*differences(stored, desired), *contents]
             if contents or _replaces_tasks(stored, self._completions.compared(desired)):
                 self.restarted.add(name)
-            elif _replaces_tasks(stored, desired) and (why := self._completions.policy_refusal()):
-                self._report.reject("service", name, why)
         lines += draft.change.differences
         if name in self.restarted and name in self._completions.one_off_tasks:
             lines.append("runs again, although it has completed")

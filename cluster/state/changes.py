@@ -39,12 +39,11 @@ from cluster.model.service import (
 )
 from cluster.model.standalone import ContainerRestart
 from cluster.model.task import KEPT_HOSTNAMES, Attachment, Task, TaskState, TaskStatus
-from cluster.model.templates import has_literal_braces
 from cluster.model.volume import VolumeBinding, VolumeMove
 
 PREMISES = Since(2, "checks of delayed changes")
 SERIAL_REQUESTS = Since(3, "the ordering of concurrent requests")
-LITERAL_BRACES = Since(3, "`{{` as text in a variable")
+
 ABSENT = 0
 """The expected version (`expect`) with which a change requires that its object is new."""
 
@@ -107,13 +106,6 @@ class PutService:
 
     service: Service
     expect: int | None = None
-
-    # COMPAT(0.5): its nodes fail a task with such a variable, after the old task has stopped.
-    @property
-    def since(self) -> Since | None:
-        """The protocol level that the service's environment variables need."""
-        values = (value for _, value in self.service.spec.task.environment)
-        return LITERAL_BRACES if any(map(has_literal_braces, values)) else None
 
 
 @dataclass(frozen=True, slots=True)

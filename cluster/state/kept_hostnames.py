@@ -18,7 +18,7 @@ from functools import cached_property
 from hashlib import sha256
 
 from cluster.model.ids import NodeId
-from cluster.model.task import KEPT_HOSTNAMES, SHORT_ID_LENGTH, Task
+from cluster.model.task import SHORT_ID_LENGTH, Task
 from cluster.model.volume import RESTORED, VolumeBinding, VolumeMove
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import all_bindings, bindings_of, service_settings
@@ -32,9 +32,6 @@ def keeps_hostname(snapshot: Snapshot, task: Task) -> bool:
 
     Unlike `keeps_identity`, this includes global services, which would lose the same data.
     """
-    # COMPAT(0.5): its nodes would ignore the hostname, and its managers would drop it.
-    if snapshot.level < KEPT_HOSTNAMES.level:
-        return False
     settings = service_settings(snapshot, task)
     # Tasks that share a volume overlap in an update, and may tell their files apart by hostname.
     # A derived job binds on behalf of its parent, but must not answer for it.

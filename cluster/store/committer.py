@@ -25,7 +25,7 @@ from typing import Any, Protocol, TypeVar
 
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
-from cluster.state.changes import SERIAL_REQUESTS, Change, SetTurn
+from cluster.state.changes import Change, SetTurn
 from cluster.state.snapshot import Snapshot
 from cluster.store.replica import Replica
 from cluster.store.request_batch import RequestBatch
@@ -140,7 +140,7 @@ class Committer:
         """Return once no other manager is ahead of this one in `Snapshot.turns`."""
         snapshot = self._replica.snapshot()
         needs_turn = is_losing or bool(snapshot.turns)
-        if snapshot.level < SERIAL_REQUESTS.level or not needs_turn:
+        if not needs_turn:
             return
         if self._manager not in snapshot.turns:
             await self._propose([SetTurn(self._manager, is_waiting=True)])

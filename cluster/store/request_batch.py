@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.model.secret_config import FileKind
 from cluster.state import changes as c
 from cluster.state.apply import apply
 from cluster.state.snapshot import Snapshot
@@ -59,38 +58,4 @@ class RequestBatch:
         """Return all changes with their premise, or nothing if no request has changes."""
         if not self._changes:
             return []
-        if self._base.level >= c.SERIAL_REQUESTS.level:
-            return [c.ExpectSpecs(self._base.specs_version), *self._changes]
-        return [*self._changes, *self._cluster_rewrite()]
-
-    # COMPAT(0.5): its managers cannot apply `ExpectSpecs`.
-    def _cluster_rewrite(self) -> list[c.Change]:
-        """Return the change with which release 0.5 orders the requests of different managers.
-
-        Rewriting the cluster object makes one of two such transactions fail its version check. It
-        also fails a concurrent `swarm update`, so most changes go without it.
-        """
-        cluster = self._base.cluster
-        if cluster is None or self.state.cluster is not cluster:
-            return []  # a request already replaces that version
-        if not any(map(self._needs_cluster_rewrite, self._changes)):
-            return []
-        return [c.PutCluster(cluster, expect=cluster.meta.version)]
-
-    def _needs_cluster_rewrite(self, change: c.Change) -> bool:
-        """Return whether a change sets HTTPS hostnames, a certificate or the role of a node."""
-        match change:
-            case c.PutService(service=service):
-                old_service = self._base.services.get(service.id)
-                old_https = None if old_service is None else old_service.spec.https
-                return service.spec.https not in (None, old_https)
-            case c.PutFile(file=file):
-                return file.kind is FileKind.SECRET and b"CERTIFICATE-----" in file.data
-            case c.RelabelFile():  # a rollback renames the previous version
-                old_file = self._base.files.get(change.id)
-                return old_file is not None and old_file.name != change.name
-            case c.PutNode(node=node):  # a join too, which a rotation of its token must fail
-                old_node = self._base.nodes.get(node.id)
-                return old_node is None or old_node.spec.role is not node.spec.role
-            case _:
-                return False
+        return [c.ExpectSpecs(self._base.specs_version), *self._changes]

@@ -111,7 +111,7 @@ class TaskMounts:
         """Monitor the disks of a task that a previous daemon has started."""
         if sources := await self._sources(request):
             self._store.disks.resume(request.task, service_of_slot(request.slot), sources)
-        # COMPAT(0.5): it has left a stack's label on the volumes that the stack declares external.
+        # Release 0.5 has left a stack's label on the volumes that the stack declares external.
         volumes = [it for it in request.mounts if it.kind is MountKind.VOLUME]
         if volumes and request.stack:
             requested = [_volume_request(it, request.slot, request.stack) for it in volumes]

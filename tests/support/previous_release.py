@@ -1,6 +1,6 @@
 """The release from which tests upgrade: the code of `RELEASE`, taken from the Git history.
 
-Its commit is the one that dated its heading in the changelog, so no tag is needed (decision 0072).
+Its commit is the last one with its version, so no tag is needed.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ RELEASE = "0.6.0"
 OLDEST_RELEASE = "0.4.0"
 """The oldest release whose files and tasks a cluster may still have."""
 CHECKOUT = Path(__file__).parents[2]
+_VERSION_FILE = "cluster/model/version.py"
 
 
 def is_released(checkout: Path, release: str) -> bool:
     """Return whether the changelog has a date for a release."""
     changelog = (checkout / "CHANGELOG.md").read_text()
-    return re.search(_dated_heading(release), changelog, re.MULTILINE) is not None
+    return re.search(rf"^## {re.escape(release)} \(\d{{4}}-", changelog, re.MULTILINE) is not None
 
 
 def release_commit(checkout: Path = CHECKOUT, release: str = RELEASE) -> str:
@@ -36,13 +37,13 @@ def release_commit(checkout: Path = CHECKOUT, release: str = RELEASE) -> str:
         command = ["git", "-C", str(checkout), *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
-    # The first commit of a shallow clone has no parent, and seems to add every line.
-    search = ("--reverse", "--min-parents=1", "--format=%H", f"-G{_dated_heading(release)}")
-    for commit in git("log", *search, "--", "CHANGELOG.md").split()[:1]:
-        if f'\nVERSION = "{release}"\n' in git("show", f"{commit}:cluster/model/version.py"):
-            return commit
+    version = f'VERSION = "{release}"'
+    # The latest commit that changes this line has started the next version.
+    successor = git("log", "-1", "--format=%H", f"-S{version}", "--", _VERSION_FILE).strip()
+    if successor and f"\n{version}\n" in git("show", f"{successor}~:{_VERSION_FILE}"):
+        return git("rev-parse", f"{successor}~").strip()
     raise LookupError(
-        f"failed to find release {release}: no commit with that version dates it in CHANGELOG.md. "
+        f"failed to find release {release}: no earlier commit has that version. "
         "Use a full clone, or run `git fetch --unshallow`"
     )
 
@@ -95,7 +96,3 @@ def patch(path: Path, pattern: str, replacement: str) -> None:
     text, count = re.subn(pattern, replacement, path.read_text(), flags=re.MULTILINE)
     assert count == 1, f"the patch no longer applies: {pattern!r} has {count} matches in {path}"
     path.write_text(text)
-
-
-def _dated_heading(release: str) -> str:
-    return rf"^## {re.escape(release)} \([0-9]{{4}}-"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 from cluster.agent.endpoints.drain_acks import APPLIED_KEY, KNOWN_KEY
@@ -11,12 +10,8 @@ from cluster.agent.endpoints.local_records import endpoint_values
 from cluster.agent.endpoints.publisher import Gossip, Publication, Publisher
 from cluster.agent.plan.access_plan import restricted_networks
 from cluster.agent.plan.local_state import LocalState
-from cluster.endpoint_records.records import INGRESS_SCOPE, Phase, RecordKey
-from cluster.model.ids import TaskId
+from cluster.endpoint_records.records import INGRESS_SCOPE, RecordKey
 from dataplane.memo import Memo
-
-UNHEALTHY_PHASE_LEVEL = 3
-"""The protocol level from which all nodes know `Phase.UNHEALTHY`."""
 
 
 class OwnRecords:
@@ -47,7 +42,7 @@ def _publication(local: LocalState, ports: PortsByTask, *, has_plan: bool) -> Pu
     attachments = (a.network for task in tasks if task is not None for a in task.attachments)
     scopes = frozenset({INGRESS_SCOPE, *attachments})
     values = endpoint_values(
-        local.assignment, _announced_phases(local), ports, local.open_ports, local.readiness
+        local.assignment, local.phases, ports, local.open_ports, local.readiness
     )
     records = {key: value for key, value in values.items() if key.scope in scopes}
     if has_plan:
@@ -56,14 +51,3 @@ def _publication(local: LocalState, ports: PortsByTask, *, has_plan: bool) -> Pu
     for scope in restricted_networks(local.assignment, local.sandboxes):
         records[RecordKey(scope, KNOWN_KEY)] = b""
     return Publication(scopes, records)
-
-
-def _announced_phases(local: LocalState) -> Mapping[TaskId, Phase]:
-    """Return the phases of this node's tasks in a form that all nodes can decode."""
-    if local.info.level >= UNHEALTHY_PHASE_LEVEL:
-        return local.phases
-    # COMPAT(0.5): it would drop the record, and with it the route to the task.
-    return {
-        task: Phase.NOT_LISTENING if phase is Phase.UNHEALTHY else phase
-        for task, phase in local.phases.items()
-    }

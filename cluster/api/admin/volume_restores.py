@@ -30,7 +30,6 @@ from cluster.control.volumes.moves import volume_group
 from cluster.control.volumes.restores import plan_restore
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
-from cluster.model.task import KEPT_HOSTNAMES
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import MoveStep
 from cluster.state.kept_hostnames import hostnames_of_copy
@@ -85,7 +84,7 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
             async with target.request("PUT", f"{staging}/{name}/archive", upload.chunks()) as body:
                 labels = await target.decode_untrusted(body, dict[str, str])
             labels.pop(ANONYMOUS, None)  # `volume prune` would delete it
-            lease.exported_hostnames = _storable(upload.hostnames(), backend.snapshot())
+            lease.exported_hostnames = tuple(sorted(upload.hostnames().items()))
             check_plan(backend.snapshot())  # a refusal at this point has changed nothing
             outcome = (
                 f"No data was lost: the volume on node {target.name} may now be named {kept_as}. "
@@ -116,12 +115,6 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
             "Notes": list(_hostname_notes(upload.hostnames(), earlier, current)),
         }
     )
-
-
-def _storable(hostnames: Mapping[str, str], snapshot: Snapshot) -> tuple[tuple[str, str], ...]:
-    """Return the hostnames of an archive as `AdvanceMove.exported_hostnames`."""
-    # COMPAT(0.5): its managers cannot store them. `_hostname_notes` tells the operator.
-    return tuple(sorted(hostnames.items())) if snapshot.level >= KEPT_HOSTNAMES.level else ()
 
 
 def _left_behind(snapshot: Snapshot, restore: VolumeMove) -> Sequence[str]:

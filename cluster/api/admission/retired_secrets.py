@@ -20,7 +20,6 @@ from cluster.model.container import FileReference
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.secret_config import (
     EMPTY_TEMPLATE,
-    RETIRED_VALUES,
     RETIRED_VALUES_MAX,
     FileKind,
     SecretOrConfig,
@@ -35,7 +34,7 @@ def retired_by(snapshot: Snapshot, new: SecretOrConfig) -> tuple[bytes, ...]:
     """Return the digests that `new` must keep when it becomes the current version of its name."""
     if new.kind is not FileKind.SECRET:
         return ()
-    return _storable(snapshot, _values(snapshot, new.replaced or new.name))
+    return _newest(_values(snapshot, new.replaced or new.name))
 
 
 def retire_by_path(snapshot: Snapshot, service: Service, now: float) -> list[RelabelFile]:
@@ -55,7 +54,7 @@ def retire_by_path(snapshot: Snapshot, service: Service, now: float) -> list[Rel
         if predecessor == reference.base_name or secret is None:
             continue
         known = changes[secret.id].retired if secret.id in changes else secret.retired
-        if retired := _storable(snapshot, [*known, *_values(snapshot, predecessor)]):
+        if retired := _newest([*known, *_values(snapshot, predecessor)]):
             changes[secret.id] = RelabelFile(
                 secret.id, secret.name, secret.labels, now, secret.replaced, retired=retired
             )
@@ -153,10 +152,8 @@ def _values(snapshot: Snapshot, name: str) -> list[bytes]:
     return [digest for it in versions for digest in (*it.retired, _digest(it.data))]
 
 
-def _storable(snapshot: Snapshot, digests: Iterable[bytes]) -> tuple[bytes, ...]:
-    """Return the newest distinct digests, or none while some node would not store them."""
-    if snapshot.level < RETIRED_VALUES.level:
-        return ()
+def _newest(digests: Iterable[bytes]) -> tuple[bytes, ...]:
+    """Return the newest distinct digests, within the limit."""
     newest_first = list(dict.fromkeys(reversed(list(digests))))
     return tuple(reversed(newest_first[:RETIRED_VALUES_MAX]))
 

@@ -18,9 +18,6 @@ from cluster.state.changes import SetDesiredState
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision
 
-START_ATTEMPTS_MAX = 3
-"""Limit on the attempts to start a run. One fails if the leader changes the job's state first."""
-
 routes = RouteTable()
 
 
@@ -38,12 +35,7 @@ async def start_run(backend: ClusterStore, request: web.Request) -> web.Response
         change = start_now(snapshot, job, now, backend.rng)
         return [*interrupt_parent(snapshot, job.spec, now), change], change.runs.task
 
-    # COMPAT(0.5): without `ExpectSpecs`, the change is ignored if another one came first.
-    for _ in range(START_ATTEMPTS_MAX):
-        task_id = await commit(backend, decide)
-        if task_id in backend.snapshot().tasks:
-            return json_response({"TaskID": task_id}, 201)
-    raise ConflictError("failed to run the job: its state keeps changing. Try again")
+    return json_response({"TaskID": await commit(backend, decide)}, 201)
 
 
 @routes.post("/hivewire/services/{id}/stop")

@@ -11,14 +11,13 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from http import HTTPStatus
 from pathlib import Path
 
 import click
 
 from cluster.cli.completion import names_of
 from cluster.client.api import Client, segment
-from cluster.client.errors import ApiError, CliError, DaemonUnreachableError, for_each
+from cluster.client.errors import CliError, DaemonUnreachableError, for_each
 from cluster.client.json_object import JsonObject, decode
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_size
@@ -234,7 +233,7 @@ def export(*, name: str, source: str) -> None:
     node = source or _only_holder(daemon, name)
     path = f"/hivewire/nodes/{segment(node)}/hivewire/volume-exports/{segment(name)}"
     before = daemon.get(f"{path}/users")
-    hostnames = _hostnames_to_export(daemon, name, node)
+    hostnames = daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
     query = {"hostnames": json.dumps(hostnames)}
     try:
         with (
@@ -260,17 +259,6 @@ def _check_hostnames(reader: ArchiveReader, expected: dict[str, object]) -> None
     """Raise ValueError if the node has chosen hostnames, which a restore would give to replicas."""
     if reader.hostnames != expected:
         raise ValueError("the node has changed the hostnames in the archive")
-
-
-def _hostnames_to_export(daemon: Client, name: str, node: str) -> dict[str, object]:
-    """Return the default hostnames of the replicas that are bound to a volume, by replica."""
-    try:
-        return daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
-    except ApiError as error:
-        # COMPAT(0.5): its managers lack the route, and record no hostnames.
-        if error.status == HTTPStatus.NOT_FOUND:
-            return {}
-        raise
 
 
 @volume.command()

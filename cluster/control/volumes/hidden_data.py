@@ -25,7 +25,6 @@ from cluster.model.ids import TaskId
 from cluster.model.service import Service, ServiceMode
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import (
-    CURRENT_COPIES,
     RESTORED,
     VolumeBinding,
     expand_path,
@@ -324,9 +323,6 @@ def _is_outdated(copy: str, original: VolumeBinding, snapshot: Snapshot) -> bool
 
     Other global services do not count. They cannot be stopped for a copy, and stay with the volume.
     """
-    # COMPAT(0.5): its managers do not record restores, so only `_is_still_written` applies.
-    if snapshot.level < CURRENT_COPIES.level:
-        return False
     if original.node in locked_nodes(snapshot, copy):
         return True  # the restore may yet fail, and leave the files of an earlier one
     others = (it for it in bindings_of(snapshot, original.volume) if it.node == original.node)

@@ -30,7 +30,6 @@ from cluster.client.release_configs import (
     own_services,
     read_releases,
     stack_state,
-    summary,
 )
 from cluster.client.specs import image_of
 from cluster.compose.fields import SOURCE_LABEL
@@ -166,10 +165,7 @@ class History:
 
 def list_releases(daemon: Client, stack: str) -> list[JsonObject]:
     """Return the `summary` of each release of a stack, oldest first. Any user may read them."""
-    if (listed := daemon.find(f"/hivewire/stacks/{segment(stack)}/releases")) is not None:
-        return listed.items()
-    history = History(daemon, stack)  # COMPAT(0.5): its managers lack the route
-    return [JsonObject(summary(it, history.current)) for it in history.releases]
+    return daemon.get(f"/hivewire/stacks/{segment(stack)}/releases").items()
 
 
 def _readable(configs: list[JsonObject]) -> list[JsonObject]:

@@ -15,22 +15,16 @@ from cluster.compose.fields import MOUNTS
 from cluster.compose.stack import Stack
 from cluster.stack.storage.relative_mounts import Deployed
 
-_LEVEL = "Description.Engine.ProtocolLevel"
-_BINDINGS_ENFORCED_LEVEL = 3
 
-
-def check_renamed_sources(stack: Stack, deployed: Deployed, nodes: Sequence[JsonObject]) -> None:
+def check_renamed_sources(stack: Stack, deployed: Deployed) -> None:
     """Check a stack whose files use `COMPOSE_PROJECT_NAME`.
 
     Raises:
         ComposeError: If a writable mount would get a new, empty source for that reason.
     """
-    # COMPAT(0.5): its managers, which have level 2, let a bound source change.
-    is_enforced = all(it.number(_LEVEL) >= _BINDINGS_ENFORCED_LEVEL for it in nodes)
-    enforced = deployed.bindings if is_enforced else ()
     for spec in map(JsonObject, stack.services):
         if stored := deployed.services.get(spec.text("Name")):
-            _check_service(stack, spec, stored, enforced)
+            _check_service(stack, spec, stored, deployed.bindings)
 
 
 def _check_service(

@@ -22,13 +22,11 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT, TABLE
-from dataplane.kernel.netlink import dumps
-from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
+from dataplane.kernel.names import GUARD_TABLE, NEEDS_EGRESS_BIT, NEEDS_FILTER_BIT
 from dataplane.kernel.rules import egress_rules, nft
-from dataplane.kernel.rules.family import IPV4, IPV6, node_families
+from dataplane.kernel.rules.family import node_families
 from dataplane.kernel.rules.filter_rules import (
     CHECK_PRIORITY,
     DROP_FORGED_BY_SANDBOX,
@@ -44,7 +42,6 @@ from dataplane.kernel.rules.filter_rules import (
     TUNNEL,
     bridges_block,
     drop_vxlan_from_inside,
-    presence_block,
     transit,
 )
 from dataplane.kernel.rules.ingress_rules import SNAT_PRIORITY
@@ -146,18 +143,6 @@ def _copies(rules: IngressRules | None) -> _Copies:
     return {"transit": transit_rules, "input": input_rules}
 
 
-def _adopt_old_tables() -> Iterator[str]:
-    """Yield the commands that give the previous release's tables a `presence_block`.
-
-    COMPAT(0.5): the guard would otherwise drop new connections until those tables are replaced.
-    """
-    with Channel(NETLINK_NETFILTER) as channel:
-        chains = dumps.read_chains(channel.dump(dumps.list_chains()), TABLE)
-    for family in (IPV4, IPV6):
-        if (family.number, "prerouting_guard") in chains:
-            yield "\n".join((f"table {family.table} {{", *presence_block(), "}\n"))
-
-
 class FlushGuard:
     """Owns the guard's table. It is not thread-safe.
 
@@ -223,7 +208,7 @@ class FlushGuard:
         if self._checks_packets:
             commands += _render_packet_checks()
         try:
-            self._owner = OwnerNft("".join((*_adopt_old_tables(), commands)))
+            self._owner = OwnerNft(commands)
         except OSError as error:
             self._warn(error)
         except NftError as error:

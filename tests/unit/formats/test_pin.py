@@ -36,23 +36,22 @@ def checkout(tmp_path: Path) -> Path:
     return path
 
 
-def test_release_is_the_commit_that_dates_it(checkout: Path) -> None:
+def test_release_is_released_once_the_changelog_dates_it(checkout: Path) -> None:
     assert not is_released(checkout, RELEASE)
-    dated = commit(checkout, RELEASE, DATE)
+    commit(checkout, RELEASE, DATE)
     assert is_released(checkout, RELEASE)
-    assert release_commit(checkout) == dated
 
 
-def test_pin_survives_later_versions_and_a_corrected_date(checkout: Path) -> None:
-    dated = commit(checkout, RELEASE, DATE)
-    commit(checkout, RELEASE, "2027-01-03")
+def test_release_is_the_last_commit_with_its_version(checkout: Path) -> None:
+    commit(checkout, RELEASE, DATE)
+    last = commit(checkout, RELEASE, "2027-01-03")
     commit(checkout, LATER, "2027-01-03")
-    assert release_commit(checkout) == dated
+    commit(checkout, "10.0.0", "2027-01-03")
+    assert release_commit(checkout) == last
 
 
-@pytest.mark.parametrize("date", ["unreleased", DATE])
-def test_later_version_fails_if_no_commit_has_the_released_code(checkout: Path, date: str) -> None:
-    commit(checkout, LATER, date)
+def test_release_is_not_found_before_the_next_version_starts(checkout: Path) -> None:
+    commit(checkout, RELEASE, DATE)
     with pytest.raises(LookupError, match="failed to find release"):
         release_commit(checkout)
 
@@ -61,6 +60,6 @@ def test_later_version_fails_in_a_shallow_clone(checkout: Path, tmp_path: Path) 
     commit(checkout, RELEASE, DATE)
     commit(checkout, RELEASE, "2027-01-03")
     commit(checkout, LATER, "2027-01-03")
-    git(tmp_path, "clone", "--quiet", "--depth=2", checkout.as_uri(), "shallow")
+    git(tmp_path, "clone", "--quiet", "--depth=1", checkout.as_uri(), "shallow")
     with pytest.raises(LookupError, match="unshallow"):
         release_commit(tmp_path / "shallow")
