@@ -89,6 +89,7 @@ from cluster.api.local_images import blobs
 from cluster.api.node_proxy import NodeProxy
 from cluster.api.swarm import (
     access_logs,
+    deployment_facts,
     jobs,
     logs,
     networks,
@@ -134,7 +135,8 @@ ROUTE_MODULES = (
     volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
-    volume_restores, shutdown, jobs, stack_trial, releases, flows, unsupported, node_proxy,
+    volume_restores, shutdown, jobs, stack_trial, deployment_facts, releases, flows, unsupported,
+    node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _IMAGE_MODULES = (images, image_transfers)

@@ -34,20 +34,20 @@ class LoginResult:
 
 
 async def verify_login(
-    registry: Registry, snapshot: Snapshot, service: Service, *, has_login: bool
+    registry: Registry, snapshot: Snapshot, service: Service, *, has_login: bool, is_dry_run: bool
 ) -> LoginResult | None:
     """Ask the registry about the image of a new or updated service, for `with_grants`.
 
     Returns:
         None if the registry was not asked. It is asked only about a new image, or if the request
-        `has_login`.
+        `has_login`. In a dry run, it is asked only if the service needs a grant.
     """
     spec = service.spec.task
     digest = _digest_without_grant(snapshot, service)
     if not digest or spec.is_image_local:
         return None
     has_new_login = has_login or (spec.registry_auth and _is_new(snapshot, service, digest))
-    if not has_new_login and not _needs_grant(snapshot, service, digest):
+    if (is_dry_run or not has_new_login) and not _needs_grant(snapshot, service, digest):
         return None
     name = parse_reference(spec.image).pinned
     owners = (it for it in snapshot.services.values() if str(name) in it.granted_images)

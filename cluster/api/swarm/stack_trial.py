@@ -10,10 +10,8 @@ Invariant: nothing is proposed to the cluster.
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import suppress
 from dataclasses import replace
-from itertools import filterfalse
 from pathlib import PurePosixPath
 
 from aiohttp import web
@@ -23,10 +21,7 @@ from cluster.api.admission.hostnames import check_new_secret
 from cluster.api.admission.service_changes import (
     check_spec,
     consent_fields,
-    create_change,
     read_new_service,
-    spec_warnings,
-    update_change,
 )
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.docker_json.fields import Fields, Json
@@ -42,9 +37,9 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import RouteTable
 from cluster.api.local_images.tags import LocalNames, read_local_names
-from cluster.api.swarm.existing_volumes import find_existing_volumes
 from cluster.api.swarm.networks import new_network
 from cluster.api.swarm.secrets_configs import new_file
+from cluster.api.swarm.service_admission import ServiceRequest, Update, admit_service
 from cluster.control.constraints import meets
 from cluster.control.forecast import ROUNDS_MAX, Forecast
 from cluster.model.container import MountKind, is_engine_socket
@@ -55,7 +50,7 @@ from cluster.model.secret_config import FILES_BYTES_MAX, FileKind
 from cluster.model.service import Service, ServiceSpec
 from cluster.model.stack.trial import placeholder
 from cluster.model.templates import is_template
-from cluster.state.changes import Change, DeleteService, PutFile, PutNetwork
+from cluster.state.changes import Change, DeleteService, PutFile, PutNetwork, PutService
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import bindings_of
 from cluster.store.proposer import checked_command
@@ -117,20 +112,6 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     return json_response(results)
 
 
-@routes.get("/hivewire/raft-index")
-async def raft_index(backend: StoreAndLocal, _request: web.Request) -> web.Response:
-    """Return the `Index` of the latest change, by which clients order their deployments."""
-    return json_response({"Index": (await fresh_snapshot(backend)).index})
-
-
-@routes.post("/hivewire/missing-paths")
-async def list_missing_paths(_backend: StoreAndLocal, request: web.Request) -> web.Response:
-    """List the `Paths` in the request that do not exist on this node."""
-    paths = Fields(await read_body_untrusted(request)).texts("Paths")
-    missing = await asyncio.to_thread(list, filterfalse(os.path.exists, paths))
-    return json_response({"Paths": missing})
-
-
 def _try_object(backend: StoreAndLocal, forecast: Forecast, step: Fields, stack: str) -> None:
     """Create a network, secret or config, or replace the content of a secret or config."""
     changes = _object_changes(backend, forecast.snapshot, step, stack)
@@ -180,26 +161,35 @@ async def _try_service(
             reference.raw()[f"{kind.title()}ID"] = find_file(snapshot, kind, name).id
     service = None if action == "create" else find_service(snapshot, step.text("Name"))
     if service is None:
-        requested = read_new_service(backend, body.raw())
-        change = create_change(requested, snapshot, backend.now(), images)
+        subject: Service | Update = read_new_service(backend, body.raw())
     elif action == "update":
-        change = update_change(service, body.raw(), snapshot, backend.now(), images=images)
-        retired_secrets.check_switch(service.spec, change.service.spec, snapshot, before)
+        subject = Update(service=service.id, version=service.meta.version, body=body.raw())
     else:
         forecast.commit([DeleteService(service.id)] if action == "remove" else [])
         return service.id, {}
+    auth = step.text("RegistryAuth")
+    request = ServiceRequest(subject=subject, images=images, auth=auth, peers=peers)
+    change = request.change(snapshot, backend.now())
     spec = change.service.spec
     view = spec_view(spec)
     result: Json = {"Spec": view, **consent_fields(spec, snapshot)}
-    result["HasOtherLogin"] = step.text("RegistryAuth") not in ("", spec.task.registry_auth)
+    result["HasOtherLogin"] = service is not None and auth not in (
+        "",
+        service.spec.task.registry_auth,
+    )
     if service is not None and view == spec_view(service.spec):
         return service.id, result  # the client will send no update
+    if service is not None:
+        retired_secrets.check_switch(service.spec, spec, snapshot, before)
     check_spec(spec, change.service.id, _without_updates(snapshot, before), backend.now())
-    bindings, warnings = await find_existing_volumes(backend, spec, snapshot)
-    checked_command([*bindings, change], before.level)
-    forecast.commit(bindings)
-    forecast.put_service(change)
-    result["Warnings"] = spec_warnings(spec, snapshot, backend.engine_info(), peers) + warnings
+    admission = await admit_service(backend, request, snapshot, is_dry_run=True)
+    changes, result["Warnings"] = admission.decide(snapshot)
+    checked_command(changes, before.level)
+    for it in changes:
+        if isinstance(it, PutService):
+            forecast.put_service(it)
+        else:
+            forecast.commit([it])
     # The ID of a network that exists only in the trial would mean nothing to the user.
     new_networks = snapshot.networks.keys() - before.networks.keys()
     names = {str(it): snapshot.networks[it].spec.name for it in new_networks}

@@ -1,0 +1,162 @@
+"""Admits a request to create, update or roll back a service.
+
+Invariant: `admit_service` is the only list of a service's checks. The routes, their dry runs and a
+stack's trial all call it, so they refuse the same requests, whichever client sends them.
+
+A check that needs only the cluster state belongs in `ServiceRequest.change`, which runs again on
+the state that the request commits on. A check that asks nodes or a registry runs once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from cluster.api.admission import retired_secrets
+from cluster.api.admission.egress_checks import running_task_warnings
+from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
+from cluster.api.admission.service_warnings import rollback_warnings
+from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.docker_json.fields import Json
+from cluster.api.http.lookup import find_service
+from cluster.api.http.request import check_version
+from cluster.api.local_images.grants import LoginResult, verify_login, with_grants
+from cluster.api.local_images.tags import LocalNames
+from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
+from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
+from cluster.model.service import Service
+from cluster.state.changes import Change, PutService, PutVolumeBinding, RelabelFile
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
+from cluster.store.committer import Decision
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Update:
+    """The request for an existing service."""
+
+    service: str
+    """Its name or ID."""
+    version: int
+    body: Json | None
+    """The new spec in Docker's JSON, or None to roll back."""
+    auth_from: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServiceRequest:
+    """A request for one service, from a route or from a step of a trial."""
+
+    subject: Service | Update
+    """The result of `read_new_service`, or an update."""
+    images: LocalNames
+    """The local images in this manager's store."""
+    auth: str = ""
+    peers: Sequence[str] = ()
+    """The names of all services in the stack deployment that sent the request."""
+
+    @property
+    def is_rollback(self) -> bool:
+        """Whether it restores the service's previous spec."""
+        return isinstance(self.subject, Update) and self.subject.body is None
+
+    def change(self, snapshot: Snapshot, now: float) -> PutService:
+        """Run the checks that need only the cluster state, and return the service's change.
+
+        Raises:
+            ClusterError: If a check refuses the request.
+        """
+        subject = self.subject
+        if isinstance(subject, Service):
+            change = create_change(subject, snapshot, now, self.images, self.auth)
+        else:
+            current = find_service(snapshot, subject.service)
+            check_version(current.meta, subject.version)
+            change = update_change(
+                current,
+                subject.body,
+                snapshot,
+                now,
+                auth=self.auth,
+                auth_from=subject.auth_from,
+                images=self.images,
+            )
+        if self.peers:
+            retired_secrets.check_versions(snapshot, change.service)
+        return change
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Admission:
+    """An accepted request, with the answers of the nodes and the registry."""
+
+    request: ServiceRequest
+    service: Service
+    """The service as the first check has left it."""
+    warnings: list[str]
+    now: float
+    login: LoginResult | None
+    bindings: Sequence[PutVolumeBinding]
+    """The bindings of the volumes that existed before the service."""
+
+    def decide(self, latest: Snapshot) -> Decision[list[str]]:
+        """Return the request's transaction for a later state, and all its warnings.
+
+        Raises:
+            ClusterError: If that state refuses the request.
+        """
+        change = self.request.change(latest, self.now)
+        granted, login_warnings = with_grants(latest, change.service, self.login)
+        # A volume may have been restored or used elsewhere since the nodes answered.
+        unclaimed = unclaimed_volumes(granted.spec, latest)
+        bindings = [it for it in self.bindings if it.binding.volume in unclaimed]
+        secrets: list[RelabelFile] = []
+        # A rollback undoes a whole update, which the next deployment may repeat with a fix.
+        if not self.request.is_rollback:
+            secrets = retired_secrets.retire_by_path(latest, granted, self.now)
+        changes: list[Change] = [*bindings, *secrets, replace(change, service=granted)]
+        return changes, self.warnings + login_warnings
+
+
+async def admit_service(
+    backend: StoreLocalAndRemote, request: ServiceRequest, snapshot: Snapshot, *, is_dry_run: bool
+) -> Admission:
+    """Run every check of a request against `snapshot`, and change nothing.
+
+    Args:
+        backend: This node.
+        request: The request.
+        snapshot: The cluster state, or a trial's copy of it.
+        is_dry_run: Whether the result will not be committed. The registry is then asked only if
+            its answer can refuse the request.
+
+    Raises:
+        ClusterError: If a check refuses the request.
+    """
+    now = backend.now()
+    service = request.change(snapshot, now).service
+    spec = service.spec
+    warnings = spec_warnings(spec, snapshot, backend.engine_info(), list(request.peers))
+    if stored := snapshot.services.get(service.id):
+        if request.is_rollback:
+            tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
+            warnings += rollback_warnings(stored.spec, spec)
+            warnings += running_task_warnings(stored.spec, spec, tasks)
+        warnings += await check_anonymous_volumes(backend, stored, spec, snapshot)
+    login = await verify_login(
+        backend.images.registry,
+        snapshot,
+        service,
+        has_login=bool(request.auth),
+        is_dry_run=is_dry_run,
+    )
+    with_grants(snapshot, service, login)
+    bindings, volume_warnings = await find_existing_volumes(backend, spec, snapshot)
+    return Admission(
+        request=request,
+        service=service,
+        warnings=warnings + volume_warnings,
+        now=now,
+        login=login,
+        bindings=bindings,
+    )
