@@ -2,6 +2,8 @@
 # Installs hivewire on a Debian or Ubuntu host at first boot, and joins a cluster.
 # Set the four variables at the top of the script. The log is /var/log/cloud-init-output.log.
 #
+# Allow 2377/tcp, 7946/tcp, 7946/udp and 7947/udp between the nodes.
+#
 # Most clouds serve user data at 169.254.169.254. Tasks cannot connect to it unless they use the
 # host network or their service has the label hivewire.allow-link-local=true, but every other
 # process on the host can. Use the worker token, and rotate it once the hosts have joined:

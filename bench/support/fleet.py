@@ -242,7 +242,9 @@ def running_fleet(size: int, code: Path | None = None) -> Generator[Fleet]:
             node.environment["PYTHONPATH"] = str(code)
         fleet.power_on(lab.nodes)
         first = fleet.manager
-        first.api.call("POST", "/swarm/init", {"AdvertiseAddr": first.address})
+        first.api.call(
+            "POST", "/swarm/init", {"AdvertiseAddr": first.address, "EncryptNetworks": False}
+        )
         for node in lab.nodes[1:MANAGERS]:
             fleet.join([node], "Manager")
         try:

@@ -31,7 +31,9 @@ def running_hosts(
                 node.environment["PYTHONPATH"] = str(code)
             node.power_on()
         leader, *others = lab.nodes
-        leader.api.call("POST", "/swarm/init", {"AdvertiseAddr": leader.address})
+        leader.api.call(
+            "POST", "/swarm/init", {"AdvertiseAddr": leader.address, "EncryptNetworks": False}
+        )
         for node in others:
             role = "Manager" if node in lab.nodes[:managers] else "Worker"
             node.join(leader, leader.get("/swarm").text(f"JoinTokens.{role}"))

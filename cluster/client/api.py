@@ -27,6 +27,7 @@ from cluster.client.json_object import JsonObject, decode
 from cluster.client.pool import ConnectionPool
 from cluster.client.ssh_address import LOGIN_TIMEOUT_S
 from cluster.model.confirmed_stream import CONFIRM, CONTENT_TYPE
+from cluster.model.version import VERSION
 
 API_PREFIX = "/v1.51"
 RESPONSE_BYTES_MAX = 256 * 1024 * 1024
@@ -282,7 +283,7 @@ class Client:
         body: object = None,
         headers: Mapping[str, str] | None = None,
     ) -> http.client.HTTPResponse:
-        sent = {"User-Agent": "hivewire", **self._headers(), **(headers or {})}
+        sent = {"User-Agent": f"hivewire/{VERSION}", **self._headers(), **(headers or {})}
         payload: bytes | Iterator[bytes] | None = None
         if isinstance(body, bytes):
             payload, sent["Content-Type"] = body, "application/octet-stream"

@@ -56,7 +56,12 @@ async def _form(cluster: LocalCluster) -> None:
     first, *others = cluster.layout.nodes
     await asyncio.gather(*(_wait_for_api(cluster, node) for node in cluster.layout.nodes))
     cluster.report(f"{len(cluster.layout.nodes)} daemons started")
-    init = {"ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": first.address, "Spec": CLUSTER_SPEC}
+    init = {
+        "ListenAddr": "0.0.0.0:2377",
+        "AdvertiseAddr": first.address,
+        "EncryptNetworks": False,  # the traffic between the nodes never leaves this host
+        "Spec": CLUSTER_SPEC,
+    }
     await cluster.call(first, lambda api: api.post("/swarm/init", body=init))
     cluster.report(f"{first.name} initialized the cluster")
     tokens = (await cluster.get(first, "/swarm", Swarm)).join_tokens

@@ -85,8 +85,9 @@ Then run this on a manager:
     hivewire service ls
 """
 _ALONE = """\
-These commands use the same ports as Swarm. If the Swarm will keep running on the same hosts, repeat
-the import with `--side-by-side`."""
+These commands use the same ports as Swarm. Also open 7947/udp between the nodes, because hivewire
+encrypts their traffic with WireGuard. If the Swarm will keep running on the same hosts, repeat the
+import with `--side-by-side`."""
 _SIDE_BY_SIDE = """\
 These commands avoid the Swarm's ports. Open these ports between the nodes: {control}/tcp,
 {gossip}/tcp and udp, {data}/udp, and 7947/udp. Because the new cluster has its own data path port,

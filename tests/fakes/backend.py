@@ -230,6 +230,7 @@ class MemoryBackend:
         self.local_gossip = LocalGossip(NoGossip(), {})
         self.local_tunnels: LocalTunnels | None = None
         self.allows_ui_actions = False
+        self.encrypts_new_cluster = False
         self.features = frozenset(Feature)
         self.published_port_min = 1
         self.managers: TestClient[Any, Any] | None = None
@@ -278,6 +279,7 @@ class MemoryBackend:
             features=self.features,
             published_port_min=self.published_port_min,
             allows_ui_actions=self.allows_ui_actions,
+            encrypts_new_cluster=self.encrypts_new_cluster,
         )
 
     def snapshot(self) -> Snapshot:

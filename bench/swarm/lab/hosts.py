@@ -16,7 +16,7 @@ from typing import Any
 from . import OUTSIDE
 from .support import WAIT_S_MAX, background, shell, wait_until
 
-_DAEMONS = {"swarm": "dockerd", "hivewire": "hivewire daemon"}
+_DAEMONS = {"swarm": "dockerd", "hivewire": "hivewire daemon --no-encrypt"}
 _SOCKETS = {"swarm": "run/docker.sock", "hivewire": "run/hivewire/hivewire.sock"}
 
 
@@ -76,7 +76,7 @@ class Host:
         os.kill(self._pid("init"), signal.SIGKILL)
 
     def start_daemon(self) -> None:
-        """Start the daemon with its default settings, and wait until its API answers."""
+        """Start the daemon with Swarm's default settings, and wait until its API answers."""
         command = f"nsenter -t {self._pid('init')} -n -m -p -u -i -C {_DAEMONS[self.system]}"
         self._spawn("daemon", self._cgroup / "init", command)
         wait_until(lambda: self.get("/version"), 0.1)

@@ -137,6 +137,8 @@ class EngineInfo:
     api_listen: tuple[str, int] | None = None
     """The host and port of the API's TCP listener, or None if it is disabled."""
     allows_ui_actions: bool = False
+    encrypts_new_cluster: bool = True
+    """Whether `swarm init` encrypts all networks if the request does not say."""
     has_address_hook: bool = False
     has_acme_dns_hook: bool = False
     generic_resources: tuple[GenericResource, ...] = ()

@@ -53,7 +53,6 @@ RAFT_DEFAULTS: Json = {
 """Swarm's Raft defaults, reported for compatibility only. hivewire's Raft has its own constants."""
 
 _FIXED_SETTINGS = (
-    ("--encrypt", "EncryptNetworks", "encrypts_networks"),
     ("--data-path-port", "DataPathPort", "data_path_port"),
     ("--encrypted-path-port", "EncryptedPathPort", "encrypted_path_port"),
     ("--default-addr-pool", "DefaultAddrPool", "address_pool"),
@@ -76,8 +75,12 @@ _SPEC_SETTINGS = {
 """The option or request key for each field of `ClusterSpec`."""
 
 
-def read_init(body: Json) -> InitRequest:
+def read_init(body: Json, *, encrypts_by_default: bool = True) -> InitRequest:
     """Parse and validate the body of `POST /swarm/init`.
+
+    Args:
+        body: The request body.
+        encrypts_by_default: Applies without `EncryptNetworks`, which Docker's clients never send.
 
     Raises:
         InvalidArgumentError: If a port, address pool or swarm setting is invalid.
@@ -105,7 +108,7 @@ def read_init(body: Json) -> InitRequest:
         data_path_address=request.text("DataPathAddr"),
         data_path_port=data_path_port,
         encrypted_path_port=encrypted_path_port,
-        encrypts_networks=request.flag("EncryptNetworks"),
+        encrypts_networks=request.flag("EncryptNetworks", default=encrypts_by_default),
         address_pool=_address_pool(request.texts("DefaultAddrPool"), size),
         subnet_size=size,
         gateway_pool=_gateway_pool(request.text("GatewayAddrPool")),
@@ -400,6 +403,9 @@ def check_forced_init(body: Json, cluster: Cluster, availability: Availability) 
     given = {key for key, value in request.raw().items() if value}
     if parsed.subnet_size == DEFAULT_SUBNET_SIZE:
         given.discard("SubnetSize")  # the Docker CLI always sends it
+    if request.has("EncryptNetworks") and parsed.encrypts_networks != cluster.encrypts_networks:
+        option = "--encrypt" if parsed.encrypts_networks else "--no-encrypt"
+        raise _rejection(option, "Only a new cluster can have another value")
     for option, key, name in _FIXED_SETTINGS:
         if key in given and getattr(parsed, name) != getattr(cluster, name):
             raise _rejection(option, "Only a new cluster can have another value")

@@ -81,8 +81,8 @@ def read_network_spec(
 def _encrypted(spec: NetworkSpec) -> NetworkSpec:
     if ENCRYPTED_OPTION in spec.options and not spec.is_encrypted:
         raise InvalidArgumentError(
-            f"network {spec.name} cannot be unencrypted: this cluster encrypts every network "
-            "(`swarm init --encrypt`)"
+            f"network {spec.name} cannot be unencrypted: this cluster encrypts every network. "
+            f"Remove the option `{ENCRYPTED_OPTION}`"
         )
     return replace(spec, options={ENCRYPTED_OPTION: "true", **spec.options})
 

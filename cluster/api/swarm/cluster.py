@@ -41,6 +41,7 @@ from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import Cluster, JoinTokens
+from cluster.model.encryption_cost import encryption_cost
 from cluster.model.errors import ConflictError, FailedPreconditionError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import Role, node_name
@@ -77,7 +78,10 @@ async def init(backend: StoreAndMembership, request: web.Request) -> web.Respons
         InvalidArgumentError: If an option is invalid, or would not apply to a forced cluster.
     """
     body = await read_body_untrusted(request)
-    parsed = read_init(body)
+    # COMPAT(0.6): its client names no version, and sends false if it was given no option.
+    if request.headers.get("User-Agent") == "hivewire" and body.get("EncryptNetworks") is False:
+        del body["EncryptNetworks"]
+    parsed = read_init(body, encrypts_by_default=backend.engine_info().encrypts_new_cluster)
     await require(RECOVER if parsed.is_forced else CREATE, backend)
     if parsed.is_forced and backend.membership().state is LocalState.INACTIVE:
         # As in Docker. Ansible's `force` sends the option regardless of the node's state.
@@ -89,6 +93,8 @@ async def init(backend: StoreAndMembership, request: web.Request) -> web.Respons
         node = await backend.swarm_init(parsed)
     except FailedPreconditionError as error:
         raise NodeRoleError(str(error)) from None
+    if parsed.encrypts_networks and not parsed.is_forced:  # the Docker CLI cannot show this
+        logger.info("cluster created: note=%r", encryption_cost(parsed.encrypted_path_port))
     if parsed.is_forced and parsed.spec.autolock:
         await _enable_autolock(backend)
     if parsed.is_forced:  # the Docker CLI cannot show these

@@ -222,6 +222,15 @@ class _UncheckedPath(click.Path):
     ),
 )
 @click.option(
+    "--encrypt/--no-encrypt",
+    "encrypts_new_cluster",
+    default=True,
+    help=(
+        "Encrypt a cluster that is created on this node, unless `swarm init` says otherwise. "
+        "Enabled by default. It has no effect on an existing cluster."
+    ),
+)
+@click.option(
     "--image-root",
     type=click.Path(path_type=Path, file_okay=False),
     help=(
@@ -336,6 +345,7 @@ def daemon(
     hidden: tuple[Path, ...],
     is_host_writable: bool,
     allows_ui_actions: bool,
+    encrypts_new_cluster: bool,
     image_root: Path | None,
     registry_relay: Path | None,
     proxy_processes_min: int,
@@ -391,6 +401,7 @@ def daemon(
         hidden=hidden,
         is_host_writable=is_host_writable,
         allows_ui_actions=allows_ui_actions,
+        encrypts_new_cluster=encrypts_new_cluster,
         labels=tuple(key_values(labels).items()),
         generic_resources=generic_resources,
         shared_images=image_root,

@@ -15,6 +15,7 @@ from cluster.cli.commands.backup import backup, backup_key, print_revocations, r
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
+from cluster.model.encryption_cost import encryption_cost
 from cluster.terminal.options import client
 from cluster.terminal.output import echo
 from cluster.terminal.values import duration_ns
@@ -140,7 +141,10 @@ def swarm() -> None:
     help="UDP port for the WireGuard traffic of encrypted networks. Defaults to 7947.",
 )
 @click.option(
-    "--encrypt", is_flag=True, help="Encrypt all overlay networks, including the ingress network."
+    "--encrypt/--no-encrypt",
+    default=None,
+    help="Encrypt all overlay networks, including the ingress network. Enabled by default, and "
+    "cannot be changed later.",
 )
 @click.option(
     "--default-addr-pool",
@@ -193,7 +197,7 @@ def init(
     data_path_addr: str,
     data_path_port: int,
     encrypted_path_port: int,
-    encrypt: bool,
+    encrypt: bool | None,
     default_addr_pool: tuple[str, ...],
     default_addr_pool_mask_length: int,
     gateway_addr_pool: str,
@@ -243,6 +247,8 @@ def init(
         _print_unlock_key(daemon)
     if is_recovery:
         print_revocations(daemon)
+    elif (created := daemon.get("/swarm")).flag("EncryptNetworks"):
+        echo(f"Note: {encryption_cost(created.number('EncryptedPathPort'))}.", err=True)
     _warn(daemon)
 
 

@@ -42,6 +42,7 @@ _NOBODY = MembershipRecord(
     managers=(),
 )  # fmt: skip
 """Stands in for a damaged membership file while the node leaves its cluster."""
+_ENCRYPT = "omit --no-encrypt, and remove `encrypt = false` from the daemon's configuration file"
 
 
 class Enrollment:
@@ -61,7 +62,7 @@ class Enrollment:
         Raises:
             InvalidArgumentError: If an address or address pool is invalid for this host.
             ConflictError: If a required port is in use.
-            FailedPreconditionError: If encryption is required but this host does not support it.
+            FailedPreconditionError: If this host cannot encrypt, or cannot do without it.
         """
         interfaces = self._system.addresses()
         listen = addresses.split_address(request.listen_address, interfaces, label="listen address")
@@ -72,17 +73,18 @@ class Enrollment:
         if addresses.is_ipv6(address) and not request.encrypts_networks:
             raise InvalidArgumentError(
                 f"advertise address {address} is IPv6, over which only encrypted networks are "
-                "supported: create the cluster with `hivewire swarm init --encrypt` or `hivewire "
-                "machine init --encrypt USER@HOST`"
+                f"supported: {_ENCRYPT}"
             )
         addresses.check_port_free(*listen, protocol="tcp")
         self._check_gossip_port(address)
-        self._check_data_port(address, request.data_path_port, request.encrypted_path_port)
+        self._check_data_ports(
+            address,
+            request.data_path_port,
+            request.encrypted_path_port,
+            is_encrypted=request.encrypts_networks,
+        )
         description = self._describe(address)
-        if Feature.CLEAR_NETWORKS not in description.features:
-            request = replace(request, encrypts_networks=True)
-        if request.encrypts_networks and Feature.ENCRYPTION not in description.features:
-            raise FailedPreconditionError(f"this node cannot encrypt networks: {ENCRYPTION_NEEDS}")
+        _check_encryption(description.features, is_encrypted=request.encrypts_networks)
         pool = addresses.choose_gateway_pool(
             request.gateway_pool, request.address_pool, self._system.networks()
         )
@@ -175,11 +177,15 @@ class Enrollment:
             raise InvalidArgumentError(
                 f"the managers see this host at {response.address}, which is not on any of its "
                 "interfaces: a node behind NAT supports only encrypted networks, so create the "
-                "cluster with `hivewire swarm init --encrypt` or `hivewire machine init --encrypt "
-                "USER@HOST`"
+                "cluster with `hivewire swarm init --encrypt`"
             )
         self._check_gossip_port(address)
-        self._check_data_port(address, response.data_path_port, response.encrypted_path_port)
+        self._check_data_ports(
+            address,
+            response.data_path_port,
+            response.encrypted_path_port,
+            is_encrypted=response.is_ingress_encrypted,
+        )
         self._pending_request = None
         self.clear_leftovers()
         self._certificates.save(joined.credentials)
@@ -326,13 +332,37 @@ class Enrollment:
         for protocol in ("udp", "tcp"):
             addresses.check_port_free(host, self._config.gossip_port, protocol=protocol)
 
-    def _check_data_port(self, advertised: str, clear: int, encrypted: int) -> None:
-        """Verify that the UDP port of the data path is free; another VXLAN device may be using it.
+    def _check_data_ports(
+        self, advertised: str, clear: int, encrypted: int, *, is_encrypted: bool
+    ) -> None:
+        """Verify that the UDP ports of the data path are free; another tunnel may be using them.
 
         A rootless node has its VXLAN devices in its own namespace, as does any node that uses IPv6,
         so only their WireGuard port is checked.
         """
-        is_encrypted = self._config.node_namespace is not None or addresses.is_ipv6(advertised)
-        anywhere = addresses.listen_for(("::", encrypted if is_encrypted else clear), advertised)
-        option = f"`swarm init --{'encrypted' if is_encrypted else 'data'}-path-port`"
-        addresses.check_port_free(*anywhere, protocol="udp", option=option)
+        ports: dict[str, int] = {}
+        if self._config.node_namespace is None and not addresses.is_ipv6(advertised):
+            ports["--data-path-port"] = clear
+        if is_encrypted:
+            ports["--encrypted-path-port"] = encrypted
+        for option, port in ports.items():
+            anywhere = addresses.listen_for(("::", port), advertised)
+            addresses.check_port_free(*anywhere, protocol="udp", option=f"`swarm init {option}`")
+
+
+def _check_encryption(features: frozenset[Feature], *, is_encrypted: bool) -> None:
+    """Verify that the first node supports the kind of networks that its cluster is to have."""
+    has_choice = Feature.CLEAR_NETWORKS in features
+    if is_encrypted and Feature.ENCRYPTION not in features:
+        decline = (
+            ". To send traffic between nodes in plain text instead, add --no-encrypt, or start the "
+            "daemon with `encrypt = false` in its configuration file"
+        )
+        raise FailedPreconditionError(
+            f"this node cannot encrypt networks: {ENCRYPTION_NEEDS}{decline if has_choice else ''}"
+        )
+    if not is_encrypted and not has_choice:
+        raise FailedPreconditionError(
+            "this node is rootless or behind NAT, so it supports only encrypted networks: "
+            f"{_ENCRYPT}"
+        )

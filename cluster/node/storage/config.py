@@ -98,6 +98,8 @@ class NodeConfig:
     """
     allows_ui_actions: bool = False
     """Whether the dashboard may scale, restart and roll back services and drain nodes."""
+    encrypts_new_cluster: bool = True
+    """Whether `swarm init` encrypts all networks if the request does not say."""
     labels: tuple[tuple[str, str], ...] = ()
     """Engine labels, for placement constraints."""
     shared_images: Path | None = None

@@ -124,7 +124,7 @@ def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
         assert {node.id for node in api.nodes().values()} == identities
 
 
-@requires(TUN)  # a manager behind NAT creates an encrypted cluster
+@requires(TUN)  # a new cluster is encrypted
 def test_manager_runs_tasks_without_reaching_its_advertised_address() -> None:
     with local_cluster(short_directory(), managers=1, workers=0) as layout:
         api = api_of(layout, "m1")

@@ -159,7 +159,7 @@ def test_host_behind_nat_is_judged_by_its_tunnel(world: World) -> None:
 def test_host_that_has_rejoined_answers_only_for_its_new_node(world: World) -> None:
     m1, w1 = world.add_machine("m1"), world.add_machine("w1")
     manager, worker = SimulatedNode(m1), SimulatedNode(w1)
-    manager.hivewire("swarm init")
+    manager.hivewire("swarm init --no-encrypt")
     join = f"swarm join --token {manager.hivewire('swarm join-token -q worker')} {m1.address}"
     worker.hivewire(join)
     manager.hivewire(f"service create --name web --mode global -p {PORT}:80 nginx")

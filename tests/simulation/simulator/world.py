@@ -79,7 +79,8 @@ class World:
         """Return the machines `m1`... and `w1`... of a new cluster. `init` is for `/swarm/init`."""
         names = [f"m{it + 1}" for it in range(managers)] + [f"w{it + 1}" for it in range(workers)]
         first, *others = map(self.add_machine, names)
-        first.client.post("/swarm/init", body={"ListenAddr": "0.0.0.0", **init})
+        request = {"ListenAddr": "0.0.0.0", "EncryptNetworks": False, **init}
+        first.client.post("/swarm/init", body=request)
         for machine in others:
             self.join(machine, first, "Manager" if machine.name.startswith("m") else "Worker")
         self.wait_until("all nodes are ready", lambda: _are_ready(first))

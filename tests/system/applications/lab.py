@@ -434,11 +434,12 @@ def running_lab(
             node.power_on()
         first, *others = lab.nodes
         if is_ipv6:
-            first.hivewire(f"swarm init --encrypt --advertise-addr {first.address}")
+            first.hivewire(f"swarm init --advertise-addr {first.address}")
         elif gateway_pool:
-            first.hivewire(f"swarm init --gateway-addr-pool {gateway_pool}")
-        else:
-            first.docker(f"swarm init --advertise-addr {first.address}")
+            first.hivewire(f"swarm init --no-encrypt --gateway-addr-pool {gateway_pool}")
+        else:  # encryption would cost much CPU time on a kernel without WireGuard
+            init = {"AdvertiseAddr": first.address, "EncryptNetworks": False}
+            first.api.call("POST", "/swarm/init", init)
         for node in others:
             role = "manager" if node.name.startswith("m") else "worker"
             token = first.docker(f"swarm join-token --quiet {role}")

@@ -261,7 +261,7 @@ def test_backup_is_restored_at_another_address(lab: Lab, tmp_path: Path) -> None
     for name in ("m2", "m3"):
         lab[name].hivewire("swarm leave --force")
     node, restore = lab["m2"], f"swarm restore --key-file {tmp_path}/key {tmp_path}/backup"
-    assert "--encrypt" in node.hivewire("swarm init", status=1)
+    assert "omit --no-encrypt" in node.hivewire("swarm init --no-encrypt", status=1)
     assert "address family" in node.hivewire(f"{restore} --advertise-addr 127.0.0.1", status=1)
     node.hivewire(restore)
     token = node.hivewire("swarm join-token -q worker")

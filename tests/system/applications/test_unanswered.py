@@ -130,7 +130,9 @@ def cluster(request: pytest.FixtureRequest) -> Generator[Cluster]:
             node.power_on()
             node.run("echo 80 >/proc/sys/net/ipv4/ip_unprivileged_port_start")
         m1, *workers = lab.nodes
-        m1.hivewire(f"swarm init --advertise-addr {m1.address} {'--encrypt' * (kind != 'plain')}")
+        m1.hivewire(
+            f"swarm init --advertise-addr {m1.address} {'--no-encrypt' * (kind == 'plain')}"
+        )
         token = m1.docker("swarm join-token --quiet worker")
         for node in workers:
             node.docker(f"swarm join --token {token} {host_port(m1.address, 2377)}")

@@ -6,13 +6,10 @@ import html
 import json
 import re
 import shutil
-import socket
-import threading
 import urllib.parse
 import urllib.request
 from collections.abc import Generator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -22,12 +19,12 @@ from tests.e2e.lab import wait_until
 from tests.support.conda import MICROMAMBA
 from tests.support.prerequisites import program, requires
 from tests.support.walkthrough import Walkthrough, walkthrough
+from tests.system.applications.capture import captured_frames
 from tests.system.applications.lab import Lab, running_lab
 from tests.system.applications.load import get, http_load
 from tests.system.examples.images import EXAMPLES, serve_images
 
 pytestmark = requires(program("curl"), program("openssl"))
-ETH_P_ALL = 3
 
 
 @pytest.fixture(scope="module")
@@ -85,27 +82,6 @@ def test_web_database_keeps_rows_when_database_is_replaced(lab: Lab, tmp_path: P
 
         reader.run("pg_dumpall")
         assert "kept42" in (tmp_path / "backup.sql").read_text()
-
-
-@contextmanager
-def captured_frames() -> Generator[list[bytes]]:
-    """Collect the frames on all links of the lab's LAN during the block."""
-    frames, stop = list[bytes](), threading.Event()
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL)) as capture:
-        capture.settimeout(0.1)
-
-        def collect() -> None:
-            while not stop.is_set():
-                with suppress(TimeoutError):
-                    frames.append(capture.recv(1 << 16))
-
-        with ThreadPoolExecutor(1) as executor:
-            collector = executor.submit(collect)
-            try:
-                yield frames
-            finally:
-                stop.set()
-            collector.result()
 
 
 def test_encrypted_network_hides_backend_requests_from_lan(lab: Lab, tmp_path: Path) -> None:

@@ -76,7 +76,8 @@ def serve_packages(host: Host) -> str:
 def manager(site: Site) -> Generator[Host]:
     """Return the first node of a cluster, which Ansible has installed."""
     with site.host("first") as host:
-        play(host, [host], [])
+        plain = shlex.quote(json.dumps({"hivewire_init_options": ["--no-encrypt"]}))
+        play(host, [host], [], f"-e {plain}")
         yield host
 
 
@@ -175,9 +176,9 @@ def test_ansible_and_machine_add_work_without_ipv4(site: Site) -> None:
     with site.host("six1") as first, site.host("six2") as second, site.host("six3") as third:
         for number, host in enumerate((first, second, third), 1):
             host.run(f"ip -4 addr flush dev eth0; ip addr add 2001:db8::{number}/64 dev eth0 nodad")
-        encrypt = shlex.quote(json.dumps({"hivewire_init_options": ["--encrypt"]}))
         managers = [replace(first, address="2001:db8::1")]
-        play(first, managers, [replace(third, address="2001:db8::3")], f"-e {encrypt}")
+        output = play(first, managers, [replace(third, address="2001:db8::3")])
+        assert "traffic between nodes is encrypted" in output
         assert nodes(first)["six3"] == "Ready Active"
         add = f"hivewire machine add root@2001:db8::2 --manager --package {PACKAGES}"
         assert "1500 bytes pass" in first.run(add)

@@ -112,7 +112,8 @@ def test_init_resumes_and_upgrade_installs_changed_code(site: Site) -> None:
         init = f"hivewire machine init --no-encrypt {target}"
         server.run("systemd-run --unit other python3 -m http.server 7946")
         assert "no cluster was created" in laptop.run(f"{init} --package {PACKAGES}", status=1)
-        server.run("systemctl stop other; hivewire swarm init")  # as if interrupted right after it
+        # As if it had been interrupted right after this command.
+        server.run("systemctl stop other; hivewire swarm init --no-encrypt")
         assert "already installed" in laptop.run(init)  # `make package` had the same code
         assert nodes(laptop) == {"solo": "Ready Active Leader"}
 

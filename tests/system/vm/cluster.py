@@ -71,7 +71,7 @@ class Cluster:
 
     def start_daemon(self, machine: Machine, user: str = "root") -> None:
         """Start a node's daemon. If `user` is not root, create that user first."""
-        daemon = f"{CHECKOUT}/.venv/bin/hivewire daemon --config /dev/null"
+        daemon = f"{CHECKOUT}/.venv/bin/hivewire daemon --config /dev/null --no-encrypt"
         if user != "root":
             machine.run(f"useradd --create-home {user} && {_grant_access_command()}")
             become = f"setpriv --reuid {user} --regid {user} --init-groups"

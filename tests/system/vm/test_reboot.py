@@ -97,7 +97,7 @@ def test_rolling_reboot_fails_no_request(machines: list[Machine]) -> None:
 
 
 def deploy(manager: Machine, worker: Machine) -> None:
-    manager.run(f"{DOCKER} swarm init --advertise-addr {manager.address}")
+    manager.run(f"hivewire swarm init --no-encrypt --advertise-addr {manager.address}")
     create = f"{DOCKER} service create --detach --no-resolve-image"
     token = manager.run(f"{DOCKER} swarm join-token -q worker").strip()
     worker.run(f"{DOCKER} swarm join --token {token} {manager.address}:2377")

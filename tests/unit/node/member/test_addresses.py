@@ -213,8 +213,12 @@ async def test_init_with_port_in_use_changes_nothing(tmp_path: Path, kind: str) 
     check_unchanged(node, tmp_path)
 
 
-@pytest.mark.parametrize("is_rootless", [False, True])
-async def test_init_fails_when_data_path_port_is_in_use(tmp_path: Path, is_rootless: bool) -> None:
+@pytest.mark.parametrize(
+    ("is_rootless", "is_encrypted"), [(False, False), (False, True), (True, True)]
+)
+async def test_init_fails_when_data_path_port_is_in_use(
+    tmp_path: Path, is_rootless: bool, is_encrypted: bool
+) -> None:
     own_namespace = Path("/proc/self/ns/net") if is_rootless else None
     config = NodeConfig(
         data_root=tmp_path, run_root=tmp_path, gossip_port=free_port(), node_namespace=own_namespace
@@ -224,8 +228,10 @@ async def test_init_fails_when_data_path_port_is_in_use(tmp_path: Path, is_rootl
         taken = int(other.getsockname()[1])
         free = InitRequest(listen_address=f"127.0.0.1:{free_port()}", advertise_address="127.0.0.1")
         request = (
-            replace(free, encrypted_path_port=taken)
-            if is_rootless
+            replace(
+                free, data_path_port=free_port(), encrypted_path_port=taken, encrypts_networks=True
+            )
+            if is_encrypted
             else replace(free, data_path_port=taken)
         )
         with pytest.raises(ConflictError, match=f"port {taken}/udp .* is unavailable"):

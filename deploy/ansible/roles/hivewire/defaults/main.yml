@@ -6,7 +6,7 @@ hivewire_version: 0.7.0
 hivewire_manager_hosts: "{{ groups['hivewire_managers'] | default([]) }}"
 # IP address or interface to advertise. Required on hosts with several addresses.
 hivewire_advertise_addr: ""
-# Additional arguments for `hivewire swarm init`, such as [--encrypt].
+# Additional arguments for `hivewire swarm init`, such as [--no-encrypt].
 hivewire_init_options: []
 # Set to false to join a host even if `hivewire doctor` would report problems.
 hivewire_doctor: true

@@ -31,7 +31,13 @@
       ansible.builtin.shell: >-
         hivewire swarm init --advertise-addr={{ hivewire_advertise_addr | quote }}
         {{ hivewire_init_options | map('quote') | join(' ') }} >/dev/null
+      register: hivewire_created
       changed_when: true
+      when: hivewire_is_first | bool
+
+    - name: Show the cost of encryption, and the host's warnings
+      ansible.builtin.debug:
+        var: hivewire_created.stderr_lines
       when: hivewire_is_first | bool
 
     - name: Join the cluster
