@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Interface, IPv6Network
 
+from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.ids import Meta, NetworkId
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
 from dataplane.dual_stack import SubnetPair
@@ -125,3 +126,16 @@ class Network:
         """Return the subnet that contains an address of this network, which must be allocated."""
         first, *others = self.subnets
         return next((it for it in others if IPv4Address(address) in IPv4Network(it.subnet)), first)
+
+
+def encryption_cost(port: int = ENCRYPTED_PATH_PORT) -> str:
+    """Return the note for a new cluster that encrypts all networks, and uses `port` for that.
+
+    The figures are those of `docs/reference/benchmarks.md`.
+    """
+    return (
+        f"traffic between nodes is encrypted with WireGuard, so allow {port}/udp between them. In "
+        "benchmarks, that takes twice the CPU instructions for a request, and over 30 times as "
+        "many for bulk transfer. Nodes without the kernel's WireGuard reached only 0.28 Gb/s. "
+        "To do without encryption, create the cluster with --no-encrypt"
+    )

@@ -41,9 +41,9 @@ from cluster.api.swarm.tls_info import desired_tls_info
 from cluster.ca.rotation import next_root
 from cluster.ca.unlock_keys import KEY_BYTES, format_unlock_key
 from cluster.model.cluster import Cluster, JoinTokens
-from cluster.model.encryption_cost import encryption_cost
 from cluster.model.errors import ConflictError, FailedPreconditionError, UnavailableError
 from cluster.model.ids import NodeId
+from cluster.model.network import encryption_cost
 from cluster.model.node import Role, node_name
 from cluster.model.syntax.text import printable
 from cluster.model.task import is_standalone

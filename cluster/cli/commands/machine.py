@@ -36,6 +36,7 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.client.ssh_address import parse_ssh_address, url_of
+from cluster.model.network import encryption_cost
 from cluster.terminal.options import client, context_name
 from cluster.terminal.output import echo
 from cluster.terminal.values import duration_ns, key_values
@@ -148,9 +149,11 @@ def init(
         host.grant_access(remote, entry.ssh_options)
         if not _created_node(remote, name, entry.url, encrypt=encrypt):
             members.report(remote, host.run_doctor(remote), "no cluster was created", force=force)
-            flags = [*_flags(addresses), *(["--encrypt"] if encrypt else [])]
+            flags = [*_flags(addresses), "--encrypt" if encrypt else "--no-encrypt"]
             remote.run(f"hivewire swarm init {shlex.join(flags)} >/dev/null")  # prints a token
             print_step(remote, f"created an {'' if encrypt else 'un'}encrypted cluster")
+            if encrypt:
+                print_step(remote, encryption_cost())
         node = host.membership(remote).text("NodeID")
         contexts.remember(name, entry._replace(node=node))
         daemon = fallback.connect(name)

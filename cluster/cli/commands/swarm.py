@@ -15,7 +15,7 @@ from cluster.cli.commands.backup import backup, backup_key, print_revocations, r
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
-from cluster.model.encryption_cost import encryption_cost
+from cluster.model.network import encryption_cost
 from cluster.terminal.options import client
 from cluster.terminal.output import echo
 from cluster.terminal.values import duration_ns

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import aiohttp
 import pytest
 
-from cluster.model.encryption_cost import encryption_cost
+from cluster.model.network import encryption_cost
 from cluster.node.member.description import describe
 from cluster.node.storage.config import NodeConfig
 from tests.unit.cli.conftest import Shell
