@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import cast
 
 from cluster.compose.fields import IMAGE_LABEL, Json
-from cluster.model.syntax.text import short_image
 
 _USER_KEYS = frozenset({"Labels", "Options", "DriverOpts", "Sysctls"})
 """Objects with user-defined keys, in which empty values are significant."""
@@ -20,7 +18,6 @@ _MEANINGFUL = frozenset({
 """Fields for which 0 or an empty object differs from an absent value."""
 _HIDDEN = frozenset({f"Labels.{IMAGE_LABEL}", "TaskTemplate.ForceUpdate", "TaskTemplate.Runtime"})
 """Fields that are excluded from comparisons, because they are derived or set by the server."""
-TEXT_CHARS_MAX = 60
 
 
 class StackAction(StrEnum):
@@ -46,9 +43,18 @@ class StackChange:
     """For an update, one human-readable line per changed field: `Image: nginx:1 -> nginx:2`."""
 
 
-def differences(old: object, new: object) -> tuple[str, ...]:
-    """Return one line for each difference between two JSON specs. Empty values count as absent."""
-    return tuple(_differences(without_empty_values(old), without_empty_values(new), ""))
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A field that differs between two specs. Print it only with `terminal.spec_changes`."""
+
+    path: tuple[str, ...]
+    old: object = field(repr=False)
+    new: object = field(repr=False)
+
+
+def differences(old: object, new: object) -> tuple[Difference, ...]:
+    """Return the fields that differ between two JSON specs. Empty values count as absent."""
+    return tuple(_differences(without_empty_values(old), without_empty_values(new), ()))
 
 
 def without_empty_values(value: object, key: str = "") -> object:
@@ -73,50 +79,15 @@ def without_empty_values(value: object, key: str = "") -> object:
     return value
 
 
-def _differences(old: object, new: object, path: str) -> Iterator[str]:
-    if old == new or path in _HIDDEN:
+def _differences(old: object, new: object, path: tuple[str, ...]) -> Iterator[Difference]:
+    if old == new or ".".join(path) in _HIDDEN:
         return
-    change = f"{_text(old)} -> {_text(new)}"
     if isinstance(old, dict | None) and isinstance(new, dict | None):
         before, after = cast("Json", old or {}), cast("Json", new or {})
         for key in sorted({*before, *after}):
-            inner = f"{path}.{key}" if path else key
-            yield from _differences(before.get(key), after.get(key), inner)
-        return
-    name = path.removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
-    if name == "Image" and isinstance(old, str) and isinstance(new, str):
-        yield f"{name}: {short_image(old)} -> {short_image(new)}"  # never cut off the digests
-    elif isinstance(old, list | None) and isinstance(new, list | None):
-        gone = [item for item in cast("list[object]", old or []) if item not in (new or [])]
-        added = [item for item in cast("list[object]", new or []) if item not in (old or [])]
-        yield from (f"{name}: - {_text(item)}" for item in gone)
-        yield from (f"{name}: + {_text(item)}" for item in added)
-        if not gone and not added:
-            yield f"{name}: order changed"
+            yield from _differences(before.get(key), after.get(key), (*path, key))
     else:
-        yield f"{name}: {change}"
-
-
-def _text(value: object) -> str:
-    match value:
-        case None:
-            text = "(none)"
-        case str():
-            text = value or '""'
-        case {"ConfigName": str(name)} | {"SecretName": str(name)}:
-            # The name comes first, because it is the difference between two shipped files.
-            return f"{name} {_text(cast('Json', value).get('File'))}"
-        case dict():
-            fields = cast("Json", value)
-            text = " ".join(_field_text(key, item) for key, item in fields.items())
-        case _:
-            text = json.dumps(value)
-    return text if len(text) <= TEXT_CHARS_MAX else f"{text[: TEXT_CHARS_MAX - 1]}…"
-
-
-def _field_text(key: str, value: object) -> str:
-    is_permissions = key == "Mode" and isinstance(value, int)
-    return f"{key}={value:04o}" if is_permissions else f"{key}={_text(value)}"
+        yield Difference(path, old, new)
 
 
 def render(changes: list[StackChange]) -> list[str]:

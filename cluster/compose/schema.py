@@ -93,20 +93,26 @@ def _wrong_type(node: YamlNode, errors: list[ValidationError]) -> str:
     values: list[Any] = [error.validator_value for error in errors if error.validator == "type"]
     types = [name for value in values for name in ([value] if isinstance(value, str) else value)]
     expected = " or ".join(dict.fromkeys(_TYPE_NAMES[name] for name in types if name != "null"))
+    # The value may be a password, as in `environment: KEY=${PASSWORD}`.
     match node.value:
         case list():
             found = "a list"
         case dict():
             found = "a mapping"
+        case str():
+            found = "a string"
+        case bool() | None:
+            found = node.text()
         case _:
-            found = repr(node.value) if isinstance(node.value, str) else node.text()
+            found = "a number"
     return f"must be {expected}, not {found}"
 
 
 def _wrong_value(node: YamlNode, error: ValidationError) -> str:
     limit = cast("Any", error.validator_value)
-    if isinstance(node.value, list | dict):
-        return error.message
+    if isinstance(node.value, list | dict):  # the library's message would quote all of its values
+        is_repeated = error.validator == "uniqueItems"
+        return "must not repeat an item" if is_repeated else f"violates the rule {error.validator}"
     match error.validator:
         case "enum":
             return f"must be one of {', '.join(map(str, limit))}, not {node.text()!r}"

@@ -11,8 +11,8 @@ from ipaddress import ip_interface
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
-from cluster.compose.plan import differences
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
+from cluster.terminal.spec_changes import NETWORK, SUBNET, change_lines
 
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 """Network option that the cluster sets itself, and that comparisons therefore ignore."""
@@ -32,7 +32,7 @@ def network_differences(daemon: Client, found: JsonObject, request: JsonObject) 
     labels = {ATTACH_CONSTRAINT_LABEL, *request.fields("Labels")}
     deployed = {**_settings(found, labels), "Options": options}
     return [
-        *differences(deployed, _settings(request, labels)),
+        *change_lines(NETWORK, deployed, _settings(request, labels)),
         *_subnet_differences(found, request),
     ]
 
@@ -54,7 +54,8 @@ def _subnet_differences(found: JsonObject, request: JsonObject) -> Iterator[str]
             yield f"Subnet: {', '.join(deployed) or '(none)'} -> {', '.join(requested)}"
             continue
         for subnet, settings in requested.items():
-            yield from differences({key: deployed[subnet].get(key) for key in settings}, settings)
+            old = {key: deployed[subnet].get(key) for key in settings}
+            yield from change_lines(SUBNET, old, settings)
 
 
 def _subnets(network: JsonObject, *, is_ipv6: bool) -> dict[str, Json]:

@@ -11,7 +11,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import SOURCE_LABEL, Json
-from cluster.compose.plan import StackAction, StackChange, differences
+from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, MissingSecret, Stack
 from cluster.model.label_names import STACK_LABEL
@@ -20,6 +20,7 @@ from cluster.stack.network_settings import network_differences
 from cluster.stack.prediction import volume_exists
 from cluster.stack.report import Report, relative_location
 from cluster.stack.stages import Step
+from cluster.terminal.spec_changes import SECRET, change_lines
 
 _FILE_KINDS = ("secret", "config")
 
@@ -185,7 +186,7 @@ class ObjectPlanner:
         # The path is our own record, which the user did not ask to change.
         old.pop(SOURCE_LABEL, None)
         new.pop(SOURCE_LABEL, None)
-        changed = differences({"Labels": old}, {"Labels": new})
+        changed = change_lines(SECRET, {"Labels": old}, {"Labels": new})
         action = StackAction.UPDATE if changed else StackAction.UNCHANGED
         return Step(StackChange(action, kind, name, changed), update)
 

@@ -35,6 +35,7 @@ from cluster.stack.service_writes import (
 from cluster.stack.stages import Step
 from cluster.stack.storage.shared_volumes import contested_volumes
 from cluster.terminal.service_status import is_job
+from cluster.terminal.spec_changes import SERVICE, change_lines
 
 _REPLICAS = "Mode.Replicated.Replicas"
 _RECREATED = "Mode: changes to or from a job, so the service is removed and created again"
@@ -133,7 +134,7 @@ class ServicePlanner:
             # In the trial, a secret with new content has an ID that it will never have again.
             desired = self._objects.with_ids(result.fields("Spec"))
             contents = self._objects.new_contents(desired)
-            lines = [*differences(stored, desired), *contents]
+            lines = [*change_lines(SERVICE, stored, desired), *contents]
             if contents or _replaces_tasks(stored, self._completions.compared(desired)):
                 self.restarted.add(name)
         lines += draft.change.differences

@@ -14,7 +14,7 @@ from cluster.api.admission.service_warnings import missing_socket_warnings
 from cluster.api.docker_json.fields import Fields, Json, as_list
 from cluster.api.docker_json.ignored_settings import ignored_setting_warnings
 from cluster.api.docker_json.service_spec import read_service_spec
-from cluster.compose.plan import differences, without_empty_values
+from cluster.compose.plan import without_empty_values
 from cluster.compose.project import load
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import translate
@@ -26,6 +26,7 @@ from cluster.model.templates import has_literal_braces
 from cluster.swarm_import.service import extra_hosts, user_labels
 from cluster.swarm_import.source import SourceSwarm, attachments, is_overlay, supported
 from cluster.swarm_import.stack_file import NO_NETWORK, StackFile
+from cluster.terminal.spec_changes import NETWORK, SERVICE, SWARM, Heading, change_lines
 
 _FILE = "/stack.yml"
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
@@ -73,7 +74,8 @@ def review(source: SourceSwarm, port_offset: int) -> list[ImportNote]:
 def _swarm(spec: Fields) -> Iterator[str]:
     if spec.fields("CAConfig").items("ExternalCAs"):
         yield "external CAs are not imported: the managers sign the node certificates"
-    yield from differences({key: spec.raw().get(key) for key in ("Labels", "TaskDefaults")}, {})
+    settings = {key: spec.raw().get(key) for key in ("Labels", "TaskDefaults")}
+    yield from change_lines(SWARM, settings, {})
 
 
 def _network(network: Fields) -> Iterator[str]:
@@ -81,7 +83,8 @@ def _network(network: Fields) -> Iterator[str]:
         options = {k: v for k, v in network.text_map("Options").items() if k != _VNI_OPTION}
         if options.get(ENCRYPTED_OPTION, "false") not in ("false", "0"):
             options[ENCRYPTED_OPTION] = ""
-        yield from differences({**network.raw(), "Options": options}, supported(network).raw())
+        old = {**network.raw(), "Options": options}
+        yield from change_lines(NETWORK, old, supported(network).raw())
     elif network.text("Scope") == "swarm" and network.text("Name") not in NODE_NETWORKS:
         yield f"will not be created: driver {network.text('Driver')} is not supported, only overlay"
 
@@ -103,7 +106,9 @@ def _service(old: Fields, text: str, stack: str, source: SourceSwarm) -> Iterato
     except ComposeError as error:
         yield from (ImportNote(subject, p.message, is_blocking=True) for p in error.problems)
         return
-    for difference in differences(_comparable(old, source), _comparable(new, source, old)):
+    for difference in change_lines(
+        SERVICE, _comparable(old, source), _comparable(new, source, old)
+    ):
         yield ImportNote(subject, difference)
     if keys := _unknown_to_docker(new.fields("TaskTemplate").fields("ContainerSpec")):
         yield ImportNote(
@@ -202,7 +207,11 @@ def _comparable(spec: Fields, source: SourceSwarm, original: Fields | None = Non
     task, endpoint = spec.fields("TaskTemplate"), spec.fields("EndpointSpec")
     own = (original or spec).text("Name")
     networks = {
-        name: {**a.raw(), "Target": name, "Aliases": sorted(set(a.texts("Aliases")) - {own})}
+        Heading(name): {
+            **a.raw(),
+            "Target": name,
+            "Aliases": sorted(set(a.texts("Aliases")) - {own}),
+        }
         for a in attachments(spec)
         if (name := source.network(a.text("Target")).text("Name")) != NO_NETWORK
     }
@@ -216,7 +225,9 @@ def _comparable(spec: Fields, source: SourceSwarm, original: Fields | None = Non
         **spec.raw(),
         "Labels": user_labels(spec),
         "Networks": networks,
-        "Ports": {target: ", ".join(sorted(texts)) for target, texts in ports.items()},
+        Heading("Ports"): {
+            Heading(target): ", ".join(sorted(texts)) for target, texts in ports.items()
+        },
         "EndpointSpec": {**endpoint.raw(), "Mode": endpoint.text("Mode") or "vip", "Ports": None},
         "TaskTemplate": {
             **task.raw(),
@@ -238,7 +249,9 @@ def _comparable_container(container: Fields) -> Json:
         "Hosts": extra_hosts(container),
         "Secrets": [{**r.raw(), "SecretID": None} for r in container.items("Secrets")],
         "Configs": [{**r.raw(), "ConfigID": None} for r in container.items("Configs")],
-        "Mounts": {m.text("Target"): _comparable_mount(m) for m in container.items("Mounts")},
+        "Mounts": {
+            Heading(m.text("Target")): _comparable_mount(m) for m in container.items("Mounts")
+        },
     }
     for key in ("Env", "Secrets", "Configs", "Ulimits", "CapabilityAdd", "CapabilityDrop"):
         items = as_list(without_empty_values(found.get(key))) or []

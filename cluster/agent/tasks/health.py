@@ -13,9 +13,10 @@ Source: moby, `daemon/health.go`, and `merge` in `daemon/commit.go`.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from cluster.agent.tasks.private_values import masked
 from cluster.model.container import HealthCheck
 from cluster.model.task import (
     CheckResult,
@@ -143,19 +144,19 @@ def judge(probe: Probe, before: HealthReport, result: CheckResult, age_s: float)
     return HealthReport(health, streak, results)
 
 
-def failure_message(report: HealthReport) -> str:
+def failure_message(report: HealthReport, private: Collection[str] = ()) -> str:
     """Return a one-line error for the last health check, or an empty string if it did not fail."""
     last = report.results[-1] if report.results else None
     if last is None or last.has_passed:
         return ""
-    reason = failure_reason(last)
+    reason = failure_reason(last, private)
     is_over = report.health is Health.UNHEALTHY
     return f"{'dockerexec: unhealthy container' if is_over else 'health check failed'}: {reason}"
 
 
-def failure_reason(result: CheckResult) -> str:
-    """Return a failed check's output as one short, printable line, or else its exit code."""
-    return _summary(result.output) or f"exit code {result.exit_code}"
+def failure_reason(result: CheckResult, private: Collection[str]) -> str:
+    """Return a failed check's output without the `private` values, or else its exit code."""
+    return _summary(masked(result.output, private)) or f"exit code {result.exit_code}"
 
 
 def _summary(output: str) -> str:

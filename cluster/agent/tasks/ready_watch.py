@@ -16,6 +16,7 @@ from dataclasses import replace
 from cluster.agent.tasks.health import Probe, failure_reason
 from cluster.agent.tasks.health_monitor import Execute
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
+from cluster.agent.tasks.private_values import private_values
 from cluster.model.task import CheckResult, Readiness
 from gossip.timers import TokenBucket
 
@@ -131,7 +132,9 @@ class ReadyWatch:
         if readiness is not local.readiness:
             local.readiness = readiness
             self._context.changed(local.task.id)
-        error = "" if result.has_passed else failure_reason(result)
+        error = ""
+        if not result.has_passed:
+            error = failure_reason(result, private_values(local.task.spec, self._command or ()))
         now = asyncio.get_running_loop().time()
         if readiness is not local.status.readiness:
             if not self._reports.take(1, now=now):

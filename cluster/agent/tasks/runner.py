@@ -34,6 +34,7 @@ from cluster.agent.tasks.local_restart import (
 )
 from cluster.agent.tasks.local_task import LocalTask, TaskContext
 from cluster.agent.tasks.opening import await_open_ports
+from cluster.agent.tasks.private_values import private_values
 from cluster.agent.tasks.ready_watch import ReadyWatch
 from cluster.agent.tasks.run_spec import build_run_spec
 from cluster.agent.tasks.state_machine import Failure
@@ -560,7 +561,8 @@ class TaskRunner:
         self._set_health(report)
         if is_ended(local.task.desired_state) or local.is_draining:
             return  # failed checks are expected while the task stops
-        error = failure_message(report)
+        spec = local.task.spec
+        error = failure_message(report, private_values(spec, spec.health.test[1:]))
         has_failed = report.health is Health.UNHEALTHY
         if has_failed and self._is_replaced_when_unhealthy():
             local.failure = Failure(error, Reason.UNHEALTHY)

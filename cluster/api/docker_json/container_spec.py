@@ -130,7 +130,7 @@ def _environment(container: Fields) -> tuple[tuple[str, str], ...]:
     for line in container.texts("Env"):
         name, _, value = line.partition("=")
         if not name:
-            raise InvalidArgumentError(f"{container.path('Env')}: {line!r} has no variable name")
+            raise InvalidArgumentError(f"{container.path('Env')}: a line has no variable name")
         variables[name] = value
     return tuple(variables.items())
 

@@ -107,16 +107,13 @@ def event_view(event: Event) -> Json:
 
 
 def visible_event(event: Event) -> Event:
-    """Return an event with only its labels and listed attributes, and without an exec's command."""
+    """Return an event with only its labels and listed attributes."""
     attributes = {key: it for key, it in event.attributes.items() if event.labels.get(key) == it}
     for key, value in event.attributes.items():
         if listed := EVENT_ATTRIBUTES.child(key):
             attributes[key] = str(visible(value, listed[1]))
-    name = event.action.partition(":")[0]
-    action = event.action if name == "health_status" else name
     return replace(
         event,
-        action=action,
         attributes=visible_labels(attributes),
         labels=visible_labels(event.labels),
     )

@@ -81,7 +81,7 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     _evict_if_full(instances)
     exec_id = exec_id_prefix(task.node or "") + backend.rng.randbytes(24).hex()
     instances[exec_id] = _ExecInstance(exec_id, local, task, options)
-    emit(backend, task, f"exec_create: {' '.join(options.spec.command)}", execID=exec_id)
+    emit(backend, task, "exec_create", execID=exec_id)
     return json_response({"Id": exec_id}, 201)
 
 
@@ -100,8 +100,7 @@ async def start(backend: LocalNode, request: web.Request) -> web.StreamResponse:
         raise ConflictError(f"exec {instance.id} has already been started")
     instance.is_started = True
     options, is_detached = instance.request, body.flag("Detach")
-    action = f"exec_start: {' '.join(options.spec.command)}"
-    emit(backend, instance.task, action, execID=instance.id)
+    emit(backend, instance.task, "exec_start", execID=instance.id)
     try:
         program = await instance.local.execute(instance.task.id, options.spec)
     except TaskRuntimeError as error:

@@ -60,7 +60,8 @@ def read_mount(text: str) -> Spec:
         for field in next(csv.reader([text], strict=True)):
             _read_field(mount, field)
     except (csv.Error, click.BadParameter) as error:
-        raise click.UsageError(f"invalid mount {text!r}: {error}") from None
+        # The text is not quoted, because a volume's options may have a password.
+        raise click.UsageError(f"invalid mount: {error}") from None
     return mount
 
 

@@ -46,7 +46,7 @@ def words(text: str) -> list[str]:
     try:
         return shlex.split(text)
     except ValueError as error:
-        raise click.BadParameter(f"invalid command {text!r}: {str(error).lower()}") from None
+        raise click.BadParameter(f"invalid command: {str(error).lower()}") from None
 
 
 def _shell_check(command: str) -> list[str]:

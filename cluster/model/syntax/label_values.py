@@ -15,6 +15,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from typing import TypeVar, cast, get_args, get_type_hints
 
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.label_names import READY_LABEL
 from cluster.model.syntax.units import parse_duration_ns
 from dataplane.access import IpNetwork
 
@@ -91,8 +92,9 @@ def read_labels(settings: type[_Settings], labels: Mapping[str, str]) -> _Settin
             continue
         values[field] = label.syntax.parse(text)
         if values[field] is None:
+            quoted = "" if label.name == READY_LABEL else f" {text!r}"  # a command is private
             raise InvalidArgumentError(
-                f"invalid label {label.name} {text!r}: expected {label.syntax.expected}"
+                f"invalid label {label.name}{quoted}: expected {label.syntax.expected}"
             )
     return settings(**values)
 

@@ -46,12 +46,12 @@ def check_forwarding(driver: str, options: Mapping[str, str]) -> None:
             )
         if key in _CHOICES and value not in _CHOICES[key]:
             raise InvalidArgumentError(
-                f"invalid log opt {key} {value!r}: expected {', '.join(_CHOICES[key])}"
+                f"invalid log opt {key}: expected {', '.join(_CHOICES[key])}"
             )
     tag = options.get("tag", "")
     if len(tag) > TAG_LENGTH_MAX or not _TAG_TEXT.fullmatch(_TAG_FIELD.sub("", tag)):
         raise InvalidArgumentError(
-            f"invalid log opt tag {tag!r}: expected up to {TAG_LENGTH_MAX} ASCII characters "
+            f"invalid log opt tag: expected up to {TAG_LENGTH_MAX} ASCII characters "
             "without spaces, which may include {{.ID}}, {{.FullID}}, {{.Name}}, {{.ImageName}} "
             "and {{.DaemonName}}"
         )
@@ -73,7 +73,7 @@ def syslog_receiver(options: Mapping[str, str]) -> tuple[str, str, int]:
         if transport in ("tcp", "udp") and _HOST.fullmatch(host):
             return transport, host, port
     raise InvalidArgumentError(
-        f"invalid log opt syslog-address {address!r}: expected udp://HOST[:PORT], "
+        "invalid log opt syslog-address: expected udp://HOST[:PORT], "
         "tcp://HOST[:PORT], unixgram:///PATH or unix:///PATH"
     )
 

@@ -36,6 +36,7 @@ from cluster.runtime.shim.rootfs import (
     NOT_EXECUTABLE,
     NOT_FOUND,
     StartError,
+    program_name,
     resolve_mount_target,
 )
 
@@ -216,7 +217,7 @@ def _translated(logged: str, program: str) -> StartError:
     name, _, verdict = rest.rpartition("`")  # the name may contain any of crun's words
     if subject in ("executable file ", "cannot find ") and verdict.startswith(_NOT_FOUND_VERDICTS):
         why = "no such file or directory" if "/" in name else "executable file not found in $PATH"
-        return StartError(f'exec: "{name}": {why}', NOT_FOUND)
+        return StartError(f'exec: "{program_name(name)}": {why}', NOT_FOUND)
     if subject == "the path " and verdict.startswith(_NOT_EXECUTABLE_VERDICTS):
         return StartError(f'exec: "{name}": permission denied', NOT_EXECUTABLE)
     if subject == "cannot open " and name.endswith(program):  # crun says this of other files too

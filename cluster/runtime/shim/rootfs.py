@@ -124,7 +124,19 @@ def find_command(root: str, command: str, *, search_path: str, working_directory
         found = resolve(root, candidate)
         if os.path.isfile(found) and os.access(found, os.X_OK):
             return candidate
-    raise StartError(f'exec: "{command}": executable file not found in $PATH', NOT_FOUND)
+    name = program_name(command)
+    raise StartError(f'exec: "{name}": executable file not found in $PATH', NOT_FOUND)
+
+
+def program_name(command: str) -> str:
+    """Return a command that was not found, for an error message.
+
+    It is often a whole command line or `KEY=VALUE`, by mistake, and may then contain a password.
+    """
+    for index, character in enumerate(command):
+        if character == "=" or character.isspace():
+            return f"{command[: index + 1]}..."
+    return command
 
 
 def check_directory(root: str, path: str) -> None:
@@ -140,7 +152,9 @@ def check_directory(root: str, path: str) -> None:
 def _check_program(root: str, path: str, command: str) -> str:
     found = resolve(root, path)
     if not os.path.exists(found):
-        text = f'exec: "{command}": stat {path}: no such file or directory'
+        text = (
+            f'exec: "{program_name(command)}": stat {program_name(path)}: no such file or directory'
+        )
         relative = "" if command.startswith("/") else "; set the working directory with `--workdir`"
         raise StartError(text + relative, NOT_FOUND)
     if os.path.isdir(found):

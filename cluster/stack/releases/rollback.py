@@ -17,7 +17,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.client.release import Release, Specs, default_target, risks
 from cluster.client.specs import CONTAINER, image_of
-from cluster.compose.plan import StackAction, StackChange, differences, render
+from cluster.compose.plan import StackAction, StackChange, render
 from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
 from cluster.model.stack.release import PEERS_HEADER
@@ -25,6 +25,7 @@ from cluster.stack.images.resolver import NODE_TIMEOUT_S, login_header
 from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.history import History
 from cluster.terminal.output import echo
+from cluster.terminal.spec_changes import SERVICE, change_lines
 
 _MISSING = "failed to roll back {name}: missing {missing}. Nothing was rolled back."
 
@@ -115,7 +116,7 @@ def perform_reverts(
     """Print and send the updates, and wait for their services unless `detach` is true."""
     past = History(history.daemon, history.stack).past  # a question may have taken a long time
     for revert in reverts:
-        changed = differences(revert.service.get("Spec"), revert.spec.raw())
+        changed = change_lines(SERVICE, revert.service.get("Spec"), revert.spec.raw())
         if not quiet:
             echo(
                 "\n".join(

@@ -42,7 +42,7 @@ def messages(service: str) -> list[str]:
 @pytest.mark.parametrize(
     ("service", "message"),
     [
-        ("5", ": must be a mapping (`key: value`), not 5"),
+        ("5", ": must be a mapping (`key: value`), not a number"),
         ("{image: [x], x-mine: 1}", ".image: must be a string, not a list"),
         ("{dns: {a: b}}", ".dns: must be a string or a list, not a mapping"),
         ("{cgroup: mine}", ".cgroup: must be one of host, private, not 'mine'"),

@@ -17,6 +17,7 @@ from cluster.compose.tree import ComposeError
 from cluster.model.label_names import CONTAINER_NAME_LABEL
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.stack.purpose import PURPOSE_LABEL
+from cluster.terminal.spec_changes import SERVICE, change_lines
 from tests.unit.compose.record import HOME, NAME, RECORDED, STACKS
 from tests.unit.compose.stack_files import FILES, container, deploy, read
 
@@ -219,30 +220,37 @@ def test_zero_duration_differs_from_default() -> None:
         deploy(f"services: {{a: {{image: x, {keys}}}}}").services[0]
         for keys in ("deploy: {replicas: 1}", zero)
     )
-    assert differences(old, new) == (
+    assert change_lines(SERVICE, old, new) == (
         "StopGracePeriod: (none) -> 0",
         "RestartPolicy.Delay: (none) -> 0",
     )
 
 
+def _task(**container: object) -> dict[str, object]:
+    return {"TaskTemplate": {"ContainerSpec": container}}
+
+
 def test_difference_shows_an_empty_string() -> None:
     denied = {"Labels": {"hivewire.egress": ""}}
-    assert differences({}, denied) == ('Labels.hivewire.egress: (none) -> ""',)
-    assert differences(denied, {}) == ('Labels.hivewire.egress: "" -> (none)',)
-    assert differences({"Args": ["a"]}, {"Args": ["a", ""]}) == ('Args: + ""',)
+    assert change_lines(SERVICE, {}, denied) == ('Labels.hivewire.egress: (none) -> ""',)
+    assert change_lines(SERVICE, denied, {}) == ('Labels.hivewire.egress: "" -> (none)',)
+    assert change_lines(SERVICE, _task(Args=["a"]), _task(Args=["a", ""])) == ("Args: changed",)
 
 
 def test_difference_names_both_versions_of_a_file() -> None:
     file = {"Name": "/etc/nginx/conf.d/default.conf", "UID": "0", "GID": "0", "Mode": 0o444}
-    old, new = ({"Configs": [{"File": file, "ConfigName": it}]} for it in ("s_a-01", "s_a-02"))
-    assert [it.split()[1:3] for it in differences(old, new)] == [["-", "s_a-01"], ["+", "s_a-02"]]
+    old, new = (_task(Configs=[{"File": file, "ConfigName": it}]) for it in ("s_a-01", "s_a-02"))
+    assert [it.split()[1:3] for it in change_lines(SERVICE, old, new)] == [
+        ["-", "s_a-01"],
+        ["+", "s_a-02"],
+    ]
 
 
 def test_difference_shows_file_permissions_in_octal() -> None:
     secret = {"SecretName": "key", "File": {"Name": "key", "Mode": 0o400}}
-    assert differences({}, {"Secrets": [secret]}) == ("Secrets: + key Name=key Mode=0400",)
-    tmpfs = {"TmpfsOptions": {"Mode": 0o1777}}
-    assert differences({}, {"Mounts": [tmpfs]}) == ("Mounts: + TmpfsOptions=Mode=1777",)
+    assert change_lines(SERVICE, {}, _task(Secrets=[secret])) == (
+        "Secrets: + key Name=key Mode=0400",
+    )
 
 
 @pytest.mark.parametrize("text", ["1e3", "089", "0o7", "_1", "a\x85b"])

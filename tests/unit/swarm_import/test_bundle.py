@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -55,7 +56,11 @@ def test_stack_round_trips_through_import(name: str) -> None:
         before, after = ({o["Name"]: o for o in getattr(s, kind)} for s in (old, new))
         for key in before:
             assert differences(before[key], after[key]) == ()
-    assert [note for note in bundle.notes if " -> " in note.text] == []
+    assert [
+        note
+        for note in bundle.notes
+        if re.search(" -> |: (added|removed|changed)$|^Env: ", note.text)
+    ] == []
 
 
 @given(st.lists(st.sampled_from("${}:-=01e_ #~'\"\\\n\t\x85é")).map("".join))
@@ -78,7 +83,7 @@ def test_rejected_and_lost_fields_are_reported() -> None:
     refused = [note.text for note in notes if note.is_blocking]
     for word, text in zip(("lan", "rexray", "shared", "gelf"), refused, strict=True):
         assert word in text
-    lost = {"Future: 7 -> (none)", "Privileges.Seccomp.Mode: unconfined -> (none)"}
+    lost = {"Future: removed", "Privileges.Seccomp.Mode: removed"}
     assert lost <= {note.text for note in notes}
 
 

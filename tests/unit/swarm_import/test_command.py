@@ -22,7 +22,7 @@ def test_import_writes_files_and_lists_differences(tmp_path: Path) -> None:
         "network ov6: IPAM.Config: - Subnet=fd00:32::/64 Gateway=fd00:32::1",
         "network ov6: IPAM.Config: + Subnet=fd00:32::/64",
         "service full: volume v1 starts empty: copy its data",
-        "service full: Networks.ov2.DriverOpts.x: y -> (none)",
+        "service full: Networks.ov2.DriverOpts.x: removed",
         "service full: requires `hivewire stack deploy`: the Docker CLI does not support dns_opt",
         "service gjob: is a job and will run again when it is deployed",
         "service job: is a job and will run again when it is deployed",

@@ -307,3 +307,22 @@ async def test_budget_delays_no_check_of_a_full_node() -> None:
     tasks = [Counted(5.0) for _ in range(250)]
     await monitor_all(tasks, 15.01)
     assert {(it.starts, it.failures) for it in tasks} == {(3, 0)}
+
+
+@virtual
+async def test_error_and_log_omit_the_password_that_a_check_repeats(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    bench = Checked(tmp_path)
+    bench.checked.does = "echo denied: CANARY-1 CANARY-2 CANARY-3; exit 1"
+    environment = (("PASSWORD", "CANARY-1"), ("URL", "postgres://app:CANARY-2@db/app"))
+    command = ("sh", "-c", "echo --key=CANARY-3; sleep infinity")
+    spec = replace(bench.task.spec, environment=environment, command=command)
+    leaky = replace(bench.task, spec=spec)
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        task_manager.set_assignment(assignment(leaky))
+        await asyncio.sleep(60)
+        assert bench.status(leaky.id).error.endswith("unhealthy container: denied: *** *** ***")
+    assert "unhealthy container" in caplog.text
+    assert "CANARY" not in caplog.text

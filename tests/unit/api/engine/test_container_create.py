@@ -171,7 +171,7 @@ async def test_client_actions_emit_local_events(api: Caller, backend: MemoryBack
         await api.post("/containers/box/rename", expect=204, name="new")
         await api.post("/containers/new/stop", expect=204)
         events = [msgspec.json.decode(await response.content.readline()) for _ in range(4)]
-    assert [it["Action"] for it in events] == ["exec_create: echo hi", "rename", "kill", "stop"]
+    assert [it["Action"] for it in events] == ["exec_create", "rename", "kill", "stop"]
     assert {(it["scope"], it["Actor"]["ID"]) for it in events} == {("local", container_id(task.id))}
     assert events[1]["Actor"]["Attributes"] == {"image": "host", "name": "new", "oldName": "/box"}
     assert events[2]["Actor"]["Attributes"]["signal"] == "15"

@@ -53,6 +53,7 @@ from cluster.model.task import (
 from cluster.runtime.stats import Process
 from cluster.state.changes import PutNode
 from cluster.state.tasks import tasks_of
+from cluster.terminal.spec_changes import SERVICE, change_lines
 from cluster.volumes.store import VolumeStore
 from dataplane.floating.driver import AddressState, AddressStatus
 from tests.fakes.backend import IDLE_VIEW, START, MemoryBackend, make_node
@@ -240,7 +241,7 @@ async def test_no_canary_reaches_a_read_only_user(manager: Caller, backend: Memo
     assert await canaries(manager, paths, {}) >= {
         f"CANARY{name}"
         for name in (
-            "AA", ".cifs", ".exec", ".attribute", ".check", ".error", ".running", ".update", ".vm",
+            "AA", ".cifs", ".attribute", ".check", ".error", ".running", ".update", ".vm",
             ".hook", ".proxy", ".process.command", ".acme.directory", ".mount.driver_options",
             ".task.environment", ".task.health.test", ".image.config.command", ".host.Binds",
             ".old.TaskTemplate.LogDriver.Options", ".swarm.TaskDefaults.LogDriver.Options",
@@ -283,9 +284,10 @@ async def test_event_filters_confirm_no_hidden_value(
         target = f"/events?{PAST}&filters={filters(**given)}"
         return bool(await read(manager, target, headers))
 
-    for guess in ({"event": ["exec_create: CANARY.exec"]}, {"label": ["new=CANARY.attribute"]}):
-        assert await matches({}, **guess)
-        assert not await matches(READER, **guess)
+    assert await matches({}, label=["new=CANARY.attribute"])
+    assert not await matches(READER, label=["new=CANARY.attribute"])
+    for headers in ({}, READER):
+        assert not await matches(headers, event=["exec_create: CANARY.exec"])
     assert await matches(READER, event=["exec_create"], label=["com.docker.swarm.service.name=web"])
 
 
@@ -325,3 +327,11 @@ def test_no_headline_of_a_problem_quotes_its_error() -> None:
 def test_new_field_is_hidden(route: str, suffix: str) -> None:
     if VISIBLE[route] is not ANY_KEYS:
         assert "CANARY" not in str(visible([{f"new{suffix}": {"new": "CANARY"}}], VISIBLE[route]))
+
+
+def test_plan_shows_no_field_that_the_allowlist_lacks() -> None:
+    old, new = (unlisted(SERVICE_SPEC, listed_at("/services", "Spec"), it) for it in ("old", "new"))
+    lines = change_lines(SERVICE, old, new)
+    assert "User: changed" in lines
+    # The names of user-defined keys, such as a log driver's options, are printed.
+    assert not [it for it in lines if "CANARY" in it.partition(": ")[2]]
