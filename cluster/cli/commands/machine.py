@@ -406,7 +406,7 @@ def _remove_remains(remote: RemoteShell, *, with_volumes: bool) -> None:
             f"upgrade {remote.name}`, and then this command again"
         )
     if with_volumes and host.has_data(remote):
-        host.purge(remote)
+        host.purge(remote, with_volumes=True)
     else:
         print_step(remote, "hivewire is not installed: nothing to do")
     print_step(remote, _NOT_REMOVED)

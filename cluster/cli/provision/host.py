@@ -67,6 +67,10 @@ gpasswd -a "$SUDO_USER" "$group" >/dev/null
 echo "$SUDO_USER is in the group $group, which is equivalent to root"
 """
 """Adds the SSH user to the group of the daemon's socket, which gets one if it has none."""
+_DELETE_DATA_ROOT = (
+    'rm -rf --one-file-system /var/lib/hivewire || [ -z "$(ls -A /var/lib/hivewire)" ]'
+)
+"""If the data root is a mount point, only its contents can be deleted."""
 _REVOKE = """
 if [ "$(grep -s . /etc/hivewire/config.toml)" = 'socket-group = "hivewire"' ]; then
     rm /etc/hivewire/config.toml
@@ -272,16 +276,24 @@ def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
         print_step(remote, "removing hivewire")
         remote.run(f"{_APT} remove hivewire")
         print_step(remote, f"removed hivewire, kept the volumes {', '.join(volumes)}")
-        print_step(remote, "to delete them, run `apt-get purge hivewire` on the host")
+        print_step(remote, f"to delete them, run `hivewire machine rm --volumes {remote.name}`")
     else:
-        purge(remote)
+        purge(remote, with_volumes=with_volumes)
 
 
-def purge(remote: RemoteShell) -> None:
-    """Remove the package, or the remains of a removed one, and the data directory."""
+def purge(remote: RemoteShell, *, with_volumes: bool) -> None:
+    """Remove the package, or the remains of a removed one, and the data directory.
+
+    The package's script keeps the volumes, so `with_volumes` deletes them afterward.
+    """
     print_step(remote, "removing hivewire")
-    remote.run(f"{_APT} purge hivewire; {_REVOKE}")
-    print_step(remote, "removed hivewire and /var/lib/hivewire")
+    if _succeeds(remote, "dpkg -s hivewire >/dev/null 2>&1"):
+        remote.run(f"{_APT} purge hivewire")
+    remote.run(_REVOKE)
+    if with_volumes:
+        remote.run(_DELETE_DATA_ROOT)
+    outcome = ", kept" if has_data(remote) and not with_volumes else " and"
+    print_step(remote, f"removed hivewire{outcome} /var/lib/hivewire")
 
 
 def membership(remote: RemoteShell) -> JsonObject:

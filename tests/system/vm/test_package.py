@@ -71,7 +71,8 @@ def test_removal_stops_everything_and_keeps_the_nodes_state(debian: Machine) -> 
 
 
 def test_purge_restores_host_state(debian: Machine) -> None:
-    debian.run("apt-get purge -qq hivewire")
+    assert "has not left its cluster" in debian.run("apt-get purge -qq hivewire")
+    debian.run("test -e /var/lib/hivewire/certificates && rm -r /var/lib/hivewire")
     debian.run(f"({TRACES}) >/after 2>&1; diff /before /after")
     assert debian.run("find /etc /run /usr /var/lib -xdev -name '*hivewire*'") == ""
 
