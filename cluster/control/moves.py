@@ -4,6 +4,7 @@ A task moves for one of three reasons:
 
 - Its node is drained or no longer meets its placement constraints. Such a *displaced* task keeps
   serving until the service's update settings allow it to move, or until the drain timeout.
+  The service's last serving replica outlasts that timeout.
 - The user requested a rebalance. Moves that have not happened by its deadline are abandoned.
 - Its host is shutting down. The node itself stops the tasks that have not moved in time.
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 
 from cluster.control.clock import DeadlineClock, wait_start
 from cluster.control.constraints import meets
@@ -30,7 +32,7 @@ from cluster.control.slots import (
     is_serving,
     serving_since,
 )
-from cluster.model.ids import NodeId, ServiceId
+from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState
 from cluster.model.service import Service, UpdateOrder
 from cluster.model.task import Task, TaskState
@@ -148,9 +150,29 @@ class Moves:
         """Return whether the time allowed for moving a replica off its node has run out.
 
         The service's drain timeout sets that time. It applies when the node is drained or no longer
-        meets the placement constraints.
+        meets the placement constraints. Only a timeout of 0 stops the last serving replica.
         """
-        return bool(task.slot) and is_displaced(self._snapshot, task) and self._has_timed_out(task)
+        if not (task.slot and is_displaced(self._snapshot, task) and self._has_timed_out(task)):
+            return False
+        return task.id != self._last_serving
+
+    @cached_property
+    def _last_serving(self) -> TaskId | None:
+        """The displaced task that must stay, because the service has no other way to serve."""
+        spec = self._service.spec
+        if spec.mode.is_job or not spec.settings.drain_timeout_s:
+            return None
+        tasks = self._snapshot.tasks.by_service.get(self._service.id, NO_TASKS).values()
+        serving = [
+            task
+            for task in tasks
+            if accepts_traffic(task)
+            and task.node in self._snapshot.nodes
+            and down_node(self._snapshot, task) is None
+        ]
+        if not serving or not all(is_displaced(self._snapshot, task) for task in serving):
+            return None
+        return min(serving, key=lambda task: (task.slot, task.id)).id
 
     def keeps_global_task(self, task: Task) -> bool:
         """Return whether a global service's task may keep running on a node that it must leave.

@@ -92,14 +92,42 @@ def test_move_waits_for_the_update_delay() -> None:
 
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize(("label", "seconds"), [("", 300), ("label.hivewire.drain-timeout=9s", 9)])
-def test_tasks_that_cannot_move_stop_at_the_deadline(order: str, label: str, seconds: int) -> None:
+def test_tasks_that_cannot_move_stop_at_the_deadline_except_the_last(
+    order: str, label: str, seconds: int
+) -> None:
     world = on_node_a(f"service web replicas=2 restart=none update=order:{order} {label}")
     assert world.handle(f"node b availability=pause\n{DRAIN}\nrun\nwakeup") == f"{seconds}.0"
     assert serving(world) == "aa"
     world.handle(f"at {seconds}\nrun")
-    assert serving(world) == ""
-    world.handle("node b\nrun")
+    assert serving(world) == "a"
+    world.handle("at 9000\nrun")
+    assert serving(world) == "a"
+    world.handle("node b")
+    while world.step():
+        assert serving(world) or order == "stop-first"
     assert serving(world) == "bb"
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_only_replica_outlasts_the_deadline_and_moves_later(order: str) -> None:
+    world = on_node_a(f"service web update=order:{order}")
+    world.handle(f"node b availability=pause\n{DRAIN}\nrun\nat 300\nrun")
+    assert serving(world) == "a"
+    world.handle("node b\nrun")
+    assert serving(world) == "b"
+
+
+def test_deadline_stops_all_replicas_if_another_node_serves() -> None:
+    world = on_node_a("service web replicas=2")
+    world.handle("service web replicas=3\nrun")
+    world.handle(f"node b availability=pause\n{DRAIN}\nrun\nat 300\nrun")
+    assert serving(world) == "b"
+
+
+def test_drain_timeout_of_zero_stops_the_last_replica() -> None:
+    world = on_node_a("service web label.hivewire.drain-timeout=0s")
+    world.handle(f"node b availability=pause\n{DRAIN}\nrun")
+    assert serving(world) == ""
 
 
 @pytest.mark.parametrize("order", ORDERS)
@@ -224,9 +252,11 @@ def test_starting_replacement_is_kept_at_the_deadline() -> None:
     assert world.handle("tasks").endswith("web.1#2 RUNNING node=b")
 
 
-def test_failed_replacement_is_replaced_at_the_deadline_without_a_restart_policy() -> None:
+def test_failed_replacement_is_replaced_after_the_deadline_without_a_restart_policy() -> None:
     world = on_node_a("service web restart=none update=order:start-first")
     world.handle(f"{DRAIN}\ndecide\nat 299\nreport web.1#2 failed\ndecide\nat 300\nrun")
+    assert serving(world) == "a"
+    world.handle("at 305\nrun")
     assert serving(world) == "b"
 
 
