@@ -45,6 +45,7 @@ from typing import Protocol, TypeVar
 
 from cluster.aio.monitored_disk import MonitoredDisk
 from cluster.aio.storage import StorageGuard, StorageTimeoutError
+from cluster.aio.task_group import TaskGroup
 from cluster.images.image import Image
 from cluster.linux import syscalls
 from cluster.linux.atomic_file import sync_directory
@@ -82,6 +83,7 @@ from cluster.runtime.host_task import HostTaskDriver
 from cluster.runtime.launcher import Launcher, wait_for_exit
 from cluster.runtime.logs import read_logs
 from cluster.runtime.remount import remount
+from cluster.runtime.retirements import Retirements
 from cluster.runtime.shim import console
 from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.binds import TUN
@@ -226,6 +228,7 @@ class SupervisedRuntime:
         """
         self._evictions: dict[str, str] = {}
         """Error of each evicted task. It is kept in memory, because the disk is full."""
+        self._retirements = Retirements(self._forbid_restart)
         self._last_execs: dict[str, tuple[tuple[RunSpec, ExecSpec], ShimConfig]] = {}
         """Each task's last exec request and its launch parameters, which health checks repeat."""
         self._launching: set[str] = set()
@@ -235,14 +238,16 @@ class SupervisedRuntime:
         """Keeps a task from restarting while its old layer is being deleted."""
 
     async def watch_disk(self) -> None:
-        """Evict tasks whose writable layers fill the disk, until canceled; see `eviction`."""
+        """Run `eviction` and the retries of `Retirements`, until canceled."""
 
         def is_exempt(task_id: str) -> bool:
             return restart.is_durable(self._directory / task_id) and not self.pid(task_id)
 
-        await eviction.watch_disk(
-            self._directory, self._evict_with_layer, self._reclaim_layers, is_exempt
-        )
+        async with TaskGroup() as group:
+            group.create_task(self._retirements.retry())
+            await eviction.watch_disk(
+                self._directory, self._evict_with_layer, self._reclaim_layers, is_exempt
+            )
 
     async def evict(self, task_id: str, reason: str) -> None:
         """Kill a task if it is running, and report `reason` as its error."""
@@ -485,7 +490,8 @@ class SupervisedRuntime:
                 restarts disabled by `retire`. Also if its image or a mount is unavailable.
         """
         task_id, directory = run_spec.task_id, self._task_directory(run_spec.task_id)
-        if not restart.is_permitted(directory) or self.pid(task_id) or task_id in self._evictions:
+        is_retired = task_id in self._retirements or not restart.is_permitted(directory)
+        if is_retired or self.pid(task_id) or task_id in self._evictions:
             raise TaskRuntimeError(
                 f"task {task_id} cannot be restarted: it is still running, was evicted, "
                 "or has restarts disabled"
@@ -511,20 +517,20 @@ class SupervisedRuntime:
     async def retire(self, task_id: str) -> None:
         """Prevent a task from being restarted, until `reopen` is called.
 
-        If the change cannot be written to disk, the error is logged instead of raised. A failing
-        disk must not keep the caller from replacing the task with a new one.
+        While the disk fails, the change is kept in memory, and `watch_disk` writes it later.
         """
-        try:
-            await self._disk.check()
-            await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
-        except OSError:
-            logger.exception("failed to mark task as not restartable: task=%s", task_id)
+        await self._retirements.add(task_id)
+
+    async def _forbid_restart(self, task_id: str) -> None:
+        await self._disk.check()
+        await asyncio.to_thread(restart.forbid, self._task_directory(task_id))
 
     async def reopen(self, task_id: str) -> None:
         """Permit `reset` again. See `Runtime.reopen`."""
         directory = self._task_directory(task_id)
         try:
             await self._disk.check()
+            await self._retirements.discard(task_id)
             await asyncio.to_thread(restart.permit, directory)
             await asyncio.to_thread(sync_directory, directory)
         except OSError as error:
