@@ -36,6 +36,7 @@ from cluster.linux.confinement import (
 )
 from cluster.linux.file_tree import Entry, TreeUsage, walk
 from cluster.linux.free_space import check_space
+from cluster.volumes.change_check import ChangeCheck, Reading
 from cluster.volumes.record import EXTENT_BYTES_MAX, Extents, Record
 from cluster.volumes.tar_format import ArchiveReader, encode_archive, encode_member
 
@@ -77,8 +78,8 @@ def main(verb: str, directory: str, *usage: str) -> None:
     """Run `measure`, `pack`, `unpack`, `export`, `restore` or `digest` on a volume.
 
     `measure` prints the numbers of a `TreeUsage` as JSON. `unpack` takes them as its limit `usage`.
-    `export` reads a manifest and writes a tar archive. `restore` unpacks such an archive, and
-    prints the volume's labels as JSON.
+    `export` reads a manifest and writes a tar archive. It fails if the volume changes, unless the
+    verb is `export-live`. `restore` unpacks such an archive, and prints its labels as JSON.
     """
     digest = hashlib.sha256()  # OpenSSL may read files on first use
     is_writing = verb in ("unpack", "restore")
@@ -91,8 +92,9 @@ def main(verb: str, directory: str, *usage: str) -> None:
         sys.stdout.buffer.writelines(_pack())
     elif verb == "unpack":
         unpack_untrusted(_read_untrusted(sys.stdin.buffer, TreeUsage(*map(int, usage))))
-    elif verb == "export":
-        sys.stdout.buffer.writelines(encode_archive(sys.stdin.buffer.read(), _tar_members()))
+    elif verb in ("export", "export-live"):
+        members = _checked_tar_members() if verb == "export" else _tar_members(None)
+        sys.stdout.buffer.writelines(encode_archive(sys.stdin.buffer.read(), members))
     elif verb == "restore":
         reader = ArchiveReader(sys.stdin.buffer)
         check_space(".", reader.size_bytes)
@@ -247,12 +249,25 @@ def _pack() -> Iterator[bytes]:
             yield _EXTENT.pack(0, 0)
 
 
-def _tar_members() -> Iterator[bytes]:
+def _checked_tar_members() -> Iterator[bytes]:
+    """Yield the members of an export, or raise VolumeChangedError between two of them."""
+    check = ChangeCheck((path, it.status) for it, path, _ in _entries() if not it.is_leaving)
+    exported = check.begin_pass()
+    yield from _tar_members(exported)
+    repeated = check.begin_pass()
+    for _ in _tar_members(repeated):
+        pass
+    check.verify(exported, repeated)
+
+
+def _tar_members(reading: Reading | None) -> Iterator[bytes]:
     """Yield the members of an export, without sockets and the files that tasks delete meanwhile."""
     deleted: set[str] = set()
     for entry, path, hard_link in _entries():
         if entry.is_leaving or stat.S_ISSOCK(entry.status.st_mode):
             continue
+        if reading:
+            reading.add_entry(path, entry.status)
         is_linked = entry.status.st_nlink > 1 and hard_link not in deleted
         try:
             record = _record(entry, hard_link if is_linked else "")
@@ -262,8 +277,9 @@ def _tar_members() -> Iterator[bytes]:
             with _opened(entry.name) as file:
                 size = os.fstat(file.fileno()).st_size  # a task may have replaced the file
                 spans = [(a, min(b, size)) for a, b in _spans(file, _PAGE_BYTES) if a < size]
+                on_data = reading.add_data if reading else None
                 yield from encode_member(
-                    path, record._replace(size_bytes=size), spans, file.fileno()
+                    path, record._replace(size_bytes=size), spans, file.fileno(), on_data
                 )
         except FileNotFoundError:
             deleted.add(path)

@@ -47,11 +47,11 @@ from cluster.linux.mount_table import declared_mount_points, is_in, mount_of, re
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError
 from cluster.model.faults import Fault, FaultKind, safe_identifier
-from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.image_volumes import SERVICE_LABEL, is_random_name
 from cluster.model.task import Task
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError, missing_mount_point
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing, check_name
+from cluster.volumes.ownership import labels_after_use
 from cluster.volumes.plan import MountPoint
 from cluster.volumes.retention import volumes_to_retain
 from cluster.volumes.volume_directories import VolumeDirectories
@@ -355,18 +355,23 @@ class Catalog:
         return {use.target: self._volumes[use.volume] for use in uses}
 
     def record_external(self, requested: Sequence[VolumeRequest]) -> None:
-        """Remove a stack's label from the volumes that it has created, but now declares external.
+        """Remove a stack's label from the volumes that are external, or that another stack uses.
 
         `stack rm --volumes` selects by that label, also when the declaration is gone.
         """
         self._load()
         for one in requested:
-            volume = self._volumes.get(one.name)
-            is_external = bool(one.stack) and STACK_LABEL not in one.labels
-            if volume and is_external and volume.labels.get(STACK_LABEL) == one.stack:
-                labels = {key: value for key, value in volume.labels.items() if key != STACK_LABEL}
+            if (volume := self._volumes.get(one.name)) is None:
+                continue
+            labels = labels_after_use(volume.labels, one.stack, one.labels)
+            if labels != volume.labels:
                 self._volumes[volume.name] = replace(volume, labels=labels)
                 self.save()
+
+    def was_mounted_by_name(self, name: str) -> bool:
+        """Return whether a task or container has ever mounted the directory of a named volume."""
+        self._load()
+        return name in self._expected
 
     def release(self, task: str) -> Sequence[str]:
         """Release a task's volumes and remove its anonymous ones.

@@ -33,7 +33,7 @@ from cluster.linux.mount_table import is_in, read_mounts
 from cluster.model.errors import ClusterError, FailedPreconditionError
 from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.task import Task
-from cluster.volumes.catalog import DIRECTORY_MODE, Catalog, Volume, VolumeRequest
+from cluster.volumes.catalog import ANONYMOUS, DIRECTORY_MODE, Catalog, Volume, VolumeRequest
 from cluster.volumes.directory_calls import is_empty
 from cluster.volumes.disk_records import DiskRecord
 from cluster.volumes.driver import DRIVER, BoundDirectory, FileSystem, backing
@@ -259,6 +259,22 @@ class VolumeStore:
         """Try to delete the files that interrupted volume moves and removals left on disk."""
         with suppress(OSError):
             await self._delete_files()
+
+    async def may_hold_data(self, volume: Volume) -> bool:
+        """Return whether only a command that names a volume may delete it.
+
+        The answer needs no manager, so it also holds after the node has left its cluster. A volume
+        that was mounted counts even if it looks empty, because its disk may be missing.
+        """
+        if await self._in_thread(partial(self._catalog.was_mounted_by_name, volume.name)):
+            return True
+        if volume.options or ANONYMOUS in volume.labels:
+            return False
+        data = self._catalog.data(volume.name)
+        try:
+            return not await self.storage.call(data, is_empty, str(data))
+        except OSError:
+            return True
 
     async def size_bytes(self, name: str) -> int:
         """Return the total size of the files in a volume, or -1 if its file system hangs."""

@@ -3,9 +3,13 @@
 A file is a POSIX pax archive with these members, in this order:
 
     volume.json    `format`, `exported_at` (Unix time), `name`, `labels`, approximate `size_bytes`,
-                   and optionally `hostnames`, such as {"shop_db.1": "3f2a9c0d1b7e"}
+                   and optionally `hostnames`, such as {"shop_db.1": "3f2a9c0d1b7e"}, and
+                   `is_checked`, which is true if any change would have failed the export
     data/...       the volume's files, depth first, with each directory before its contents
     sha256         the SHA-256 of all bytes before this member
+
+If the volume has changed, the stream instead ends with the member `files-changed-during-export`,
+which has the path of a changed file if one is known, and an invalid header.
 
 Invariant: a reader reaches the end of the top directory only if the whole file is intact.
 Source: pax(1); "Storing Sparse Files" (format 1.0) and `SCHILY.xattr` in GNU tar's manual;
@@ -40,9 +44,12 @@ HOSTNAMES_MAX = 32
 _OWNER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _DEFAULT_HOSTNAME = re.compile(r"[0-9a-f]{12}")
 _MANIFEST, _TOP, _CHECKSUM = "volume.json", "data", "sha256"
+_CHANGED = "files-changed-during-export"
+_PATH_CHARS_MAX = 200
 _XATTR = "SCHILY.xattr."
 _UTF8 = ("utf-8", "surrogateescape")
 _END = bytes(2 * tarfile.BLOCKSIZE)
+_INVALID_HEADER = b"?" * len(_END)
 _KINDS = {
     tarfile.LNKTYPE: stat.S_IFREG,
     tarfile.REGTYPE: stat.S_IFREG,
@@ -53,6 +60,15 @@ _KINDS = {
 }
 _TYPES = {kind: flag for flag, kind in _KINDS.items()}
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+
+
+class VolumeChangedError(ValueError):
+    """A volume has changed during its export. `path` names a changed file, or is empty."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path[:_PATH_CHARS_MAX]
+        example = f", such as {self.path!r}" if path else ""
+        super().__init__(f"files may have changed during the export{example}")
 
 
 class _Header(BoundedHeader):
@@ -78,7 +94,10 @@ def read_hostnames_untrusted(value: object) -> dict[str, str]:
 
 
 def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield an archive, given its JSON manifest and the output of `encode_member`."""
+    """Yield an archive, given its JSON manifest and the output of `encode_member`.
+
+    If `members` raises VolumeChangedError between two members, the archive ends with that error.
+    """
 
     def text_file(name: str, content: bytes) -> bytes:
         info = tarfile.TarInfo(name)
@@ -87,14 +106,22 @@ def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]
         return info.tobuf() + _padded(content)
 
     digest = hashlib.sha256()
-    for piece in chain([text_file(_MANIFEST, manifest)], members):
-        digest.update(piece)
-        yield piece
+    try:
+        for piece in chain([text_file(_MANIFEST, manifest)], members):
+            digest.update(piece)
+            yield piece
+    except VolumeChangedError as error:
+        yield text_file(_CHANGED, error.path.encode(errors="replace")) + _INVALID_HEADER
+        raise
     yield text_file(_CHECKSUM, digest.hexdigest().encode()) + _END
 
 
 def encode_member(
-    path: str, record: Record, spans: Sequence[tuple[int, int]] = (), descriptor: int = -1
+    path: str,
+    record: Record,
+    spans: Sequence[tuple[int, int]] = (),
+    descriptor: int = -1,
+    on_data: Callable[[int, bytes], None] | None = None,
 ) -> Iterator[bytes]:
     """Yield one member of an archive. A file that shrinks meanwhile is padded with zeros.
 
@@ -104,6 +131,7 @@ def encode_member(
         spans: For a regular file, the start and end of each range that has data. All but the last
             must be whole blocks.
         descriptor: The open regular file.
+        on_data: Called with each offset and the data that was read there.
     """
     info = tarfile.TarInfo(_TOP + path)
     info.type = tarfile.LNKTYPE if record.hard_link else _TYPES[stat.S_IFMT(record.mode)]
@@ -130,7 +158,10 @@ def encode_member(
     info.pax_headers = headers
     yield info.tobuf() + sparse_map
     for offset, length in _pieces(spans):
-        yield _padded(os.pread(descriptor, length, offset).ljust(length, b"\0"))
+        data = os.pread(descriptor, length, offset)
+        if on_data:
+            on_data(offset, data)
+        yield _padded(data.ljust(length, b"\0"))
 
 
 class ArchiveReader:
@@ -156,6 +187,8 @@ class ArchiveReader:
             )
             first = cast("tarfile.TarInfo", self._archive.next())
             manifest = json.loads(self._content(first).decode())
+            self.name: object = manifest.get("name")
+            self.is_checked = manifest.get("is_checked") is True
             self.labels: object = manifest["labels"]
             self.size_bytes = int(manifest["size_bytes"])
             """The approximate disk space that the volume needs."""
@@ -174,6 +207,10 @@ class ArchiveReader:
             info = self._next()
             if info.name == _CHECKSUM and parents:
                 break
+            if info.name == _CHANGED:
+                path = self._content(info).decode(errors="replace")
+                self.spoil_copy()
+                raise VolumeChangedError(path)
             *directories, name = info.name.split("/")
             is_in_order = directories == [it.name for it in parents[: len(directories)]]
             is_top = info.name == _TOP and info.isdir()
@@ -192,6 +229,10 @@ class ArchiveReader:
             raise _invalid("the checksum does not match, or other data follows it")
         yield from ((it._replace(is_leaving=True), ()) for it in reversed(parents))
 
+    def spoil_copy(self) -> None:
+        """Append an invalid header to the copy, so that no restore accepts it."""
+        self._copy(_INVALID_HEADER)
+
     def tell(self) -> int:
         """Return the number of bytes that were read."""
         return self._position
@@ -209,7 +250,7 @@ class ArchiveReader:
         try:
             return _Header.fromtarfile(self._archive)
         except BaseException as error:
-            self._copy(b"?" * len(_END))
+            self.spoil_copy()
             if isinstance(error, UnsafeHeaderError):
                 raise _invalid(str(error)) from error
             if isinstance(error, (tarfile.TarError, *_MALFORMED)):

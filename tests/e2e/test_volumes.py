@@ -204,8 +204,7 @@ def test_volumes_of_a_lost_node_are_restored_or_replaced(layout: Layout) -> None
         run(f"service create -d --name {name} --mount src={name},dst=/data alpine sh -c", SCRIPT)
     wait_until("both start", lambda: log("w1", "restored") and log("w1", "emptied"))
     run("node update --availability active m1")
-    archive, note = run("volume export restored")
-    assert "it was in use" in note
+    archive, _ = run("volume export restored")
     restore = "volume restore restored --node m1 --force"
     assert "service scale restored=0" in run(restore, stdin=archive, code=1)[1]
     with stopped(layout, "w1"):

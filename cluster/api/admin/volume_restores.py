@@ -36,6 +36,7 @@ from cluster.state.kept_hostnames import hostnames_of_copy
 from cluster.state.snapshot import Snapshot
 from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.driver import check_name
+from cluster.volumes.ownership import labels_of_copy
 from cluster.volumes.tar_format import MANIFEST_BYTES_MAX, ArchiveReader
 
 logger = logging.getLogger(__name__)
@@ -69,7 +70,7 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     outcome = "Nothing was changed"
     upload = _Upload(request)
 
-    async def transfer(lease: MoveLease) -> bool:
+    async def transfer(lease: MoveLease, replaced: Volume | None) -> bool:
         """Return whether the target had a volume with that name."""
         nonlocal outcome
         staging = f"{STAGING_PATH}/{move.id}"
@@ -83,7 +84,7 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
             await lease.begin(check_plan)
             async with target.request("PUT", f"{staging}/{name}/archive", upload.chunks()) as body:
                 labels = await target.decode_untrusted(body, dict[str, str])
-            labels.pop(ANONYMOUS, None)  # `volume prune` would delete it
+            labels = _labels(name, labels, upload, replaced)
             lease.exported_hostnames = tuple(sorted(upload.hostnames().items()))
             check_plan(backend.snapshot())  # a refusal at this point has changed nothing
             outcome = (
@@ -97,12 +98,11 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     try:
         lease = MoveLease(backend, plan_restore(backend.snapshot(), move, origin, backend.now()))
         lease.check_nodes(backend.snapshot())
-        if name in await volume_names(target):
-            await target.get(f"{EXPORT_PATH}/{name}", Volume)  # fails if it has driver options
+        replaced = await _existing_volume(target, name)
         if request.method != "POST":
             return json_response(None)
         earlier = hostnames_of_copy(backend.snapshot(), name, lease.move.source)
-        is_kept = await while_connected(request, transfer(lease))
+        is_kept = await while_connected(request, transfer(lease, replaced))
     except ClusterError as error:
         logger.warning("volume restore failed: volume=%s error=%s", name, error)
         raise ConflictError(f"failed to restore volume {name}: {error}\n{outcome}.") from error
@@ -115,6 +115,24 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
             "Notes": list(_hostname_notes(upload.hostnames(), earlier, current)),
         }
     )
+
+
+async def _existing_volume(target: NodeApi, name: str) -> Volume | None:
+    """Return the volume that a restore replaces. This fails if it has driver options."""
+    if name not in await volume_names(target):
+        return None
+    return await target.get(f"{EXPORT_PATH}/{name}", Volume)
+
+
+def _labels(
+    name: str, exported: Mapping[str, str], upload: _Upload, replaced: Volume | None
+) -> dict[str, str]:
+    """Return the labels of a restored volume. Its owner follows from its name, not its data."""
+    # COMPAT(0.6): its nodes keep this label, with which `volume prune` deletes the volume.
+    labels = {key: value for key, value in exported.items() if key != ANONYMOUS}
+    if replaced:
+        return labels_of_copy(labels, replaced.labels)
+    return labels if upload.is_export_of(name) else labels_of_copy(labels, {})
 
 
 def _left_behind(snapshot: Snapshot, restore: VolumeMove) -> Sequence[str]:
@@ -169,8 +187,17 @@ class _Upload:
             raise ConflictError(f"the client sent no data for {UPLOAD_IDLE_S:g} s") from error
 
     def hostnames(self) -> dict[str, str]:
-        """Return the hostnames in the manifest, by replica. Only the target rejects an archive."""
+        """Return the hostnames in the manifest, by replica."""
+        manifest = self._manifest()
+        return manifest.hostnames if manifest else {}
+
+    def is_export_of(self, volume: str) -> bool:
+        """Return whether the archive was made from a volume with the given name."""
+        manifest = self._manifest()
+        return manifest is not None and manifest.name == volume
+
+    def _manifest(self) -> ArchiveReader | None:
         try:
-            return ArchiveReader(io.BytesIO(self._start)).hostnames
+            return ArchiveReader(io.BytesIO(self._start))
         except ValueError:
-            return {}
+            return None  # only the target rejects an archive

@@ -26,7 +26,7 @@ from cluster.api.backend.local_node import LocalNode
 from cluster.api.docker_json.fields import UINT64_MAX, Fields
 from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.api.engine.volumes import ended_tasks
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, query_flag, read_body_untrusted
 from cluster.api.http.routes import BackendHandler, PerServer, RouteTable
 from cluster.api.http.streaming import (
     read_chunks,
@@ -39,7 +39,7 @@ from cluster.images.image import AccessDeniedError, ImageError, LoginRequiredErr
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import TreeUsage
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
-from cluster.volumes.catalog import Volume
+from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.tar_format import FORMAT, read_hostnames_untrusted
 
 EXPORT_PATH = "/hivewire/volume-exports"
@@ -129,7 +129,8 @@ async def export_archive(backend: LocalNode, request: web.Request) -> web.Stream
     """Stream a volume as the tar archive of `volume export`, even if tasks are using it.
 
     The query parameter `hostnames` is the JSON object of that name in the archive's manifest. Only
-    the managers know it.
+    the managers know it. If the volume changes meanwhile, the archive ends without its checksum and
+    the connection is cut, unless the parameter `live` is set.
 
     Raises:
         InvalidArgumentError: If `hostnames` is invalid.
@@ -144,6 +145,7 @@ async def export_archive(backend: LocalNode, request: web.Request) -> web.Stream
     directory = backend.volumes.mount_point(volume)
     async with _helper(backend, request, "measure", directory) as process:
         usage = TreeUsage(*msgspec.json.decode(await while_connected(request, _finish(process))))
+    is_live = query_flag(request, "live")
     manifest = {
         "format": FORMAT,
         "exported_at": int(backend.now()),
@@ -151,10 +153,10 @@ async def export_archive(backend: LocalNode, request: web.Request) -> web.Stream
         "labels": volume.labels,
         "size_bytes": usage.allocated_bytes,
         "hostnames": hostnames,
+        "is_checked": not is_live,
     }
-    return await _stream_output(
-        backend, request, "export", directory, msgspec.json.encode(manifest)
-    )
+    verb = "export-live" if is_live else "export"
+    return await _stream_output(backend, request, verb, directory, msgspec.json.encode(manifest))
 
 
 @routes.get(EXPORT_PATH + "/{name}/users")
@@ -274,7 +276,7 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
     safe = Volume(
         request.match_info["name"],
         backend.now(),
-        volume.labels,
+        {key: value for key, value in volume.labels.items() if key != ANONYMOUS},  # no `prune`
         is_being_filled=volume.is_being_filled,
     )
     is_kept = False

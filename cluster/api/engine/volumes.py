@@ -139,7 +139,10 @@ async def delete(backend: LocalNode, request: web.Request) -> web.Response:
 
 @routes.post("/volumes/prune")
 async def prune(backend: LocalNode, request: web.Request) -> web.Response:
-    """Delete unused volumes: only anonymous ones, or all with the filter `all=true`."""
+    """Delete unused anonymous volumes and, with the filter `all=true`, named ones without data.
+
+    If unused volumes remain because of their data, `VolumesKept` has their names.
+    """
     filters = read_filters_untrusted(request.query.get("filters", ""), _PRUNE_FILTERS)
     is_all = filters.flag("all") or client_version(request) < _NAMED_KEPT_SINCE
     candidates = [
@@ -152,8 +155,14 @@ async def prune(backend: LocalNode, request: web.Request) -> web.Response:
 
 async def _delete_unused(backend: LocalNode, candidates: Sequence[Volume]) -> Json:
     deleted: list[str] = []
+    kept: list[str] = []
     reclaimed = 0
     for volume in candidates:
+        if await _is_used(backend, volume):
+            continue
+        if await backend.volumes.may_hold_data(volume):
+            kept.append(volume.name)
+            continue
         size = await backend.volumes.size_bytes(volume.name)
         try:
             await _remove(backend, volume.name)
@@ -162,7 +171,8 @@ async def _delete_unused(backend: LocalNode, candidates: Sequence[Volume]) -> Js
         deleted.append(volume.name)
         reclaimed += max(size, 0)
     backend.local_events.emit("volume", "prune", "", {"reclaimed": str(reclaimed)})
-    return {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
+    report: Json = {"VolumesDeleted": deleted or None, "SpaceReclaimed": reclaimed}
+    return {**report, "VolumesKept": kept} if kept else report
 
 
 def _history(backend: LocalNode) -> set[str]:

@@ -34,7 +34,7 @@ from cluster.terminal.output import (
 from cluster.terminal.values import filters as parse_filters
 from cluster.terminal.values import key_values
 from cluster.volumes.record import EXTENT_BYTES_MAX
-from cluster.volumes.tar_format import ArchiveReader
+from cluster.volumes.tar_format import ArchiveReader, VolumeChangedError
 
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
 _CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
@@ -221,20 +221,26 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
 @volume.command()
 @click.argument("name", metavar="VOLUME", shell_complete=names_of("volume"), help="Volume name.")
 @_source_option
-def export(*, name: str, source: str) -> None:
+@click.option(
+    "--live",
+    "is_live",
+    is_flag=True,
+    help="Accept changes during the export. The copy of a database may then be unusable.",
+)
+def export(*, name: str, source: str, is_live: bool) -> None:
     """Write a volume of any node to standard output, as a tar archive.
 
-    Tasks keep running, and the command reports whether any was using the volume. For a consistent
-    copy of a database, scale its service to 0 first.
+    Tasks keep running. The archive shows one moment, so the command fails if a file changes,
+    appears or vanishes meanwhile. To export a database, scale its service to 0 first.
     """
     if sys.stdout.isatty():
         raise CliError("refusing to write an archive to a terminal: redirect it with >FILE")
     daemon = client()
     node = source or _only_holder(daemon, name)
     path = f"/hivewire/nodes/{segment(node)}/hivewire/volume-exports/{segment(name)}"
-    before = daemon.get(f"{path}/users")
+    users = daemon.get(f"{path}/users")
     hostnames = daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
-    query = {"hostnames": json.dumps(hostnames)}
+    query = {"hostnames": json.dumps(hostnames), "live": str(is_live)}
     try:
         with (
             daemon.stream(f"{path}/archive", query) as response,
@@ -245,14 +251,31 @@ def export(*, name: str, source: str) -> None:
             chunks = (data for _, extents in reader.members_untrusted() for _, data in extents)
             for _ in _with_progress(chunks, f"Exporting {name}", reader.size_bytes, draw):
                 pass
+        if not is_live and not reader.is_checked:
+            _check_unused(daemon, path, users, reader)
         sys.stdout.buffer.flush()
+    except VolumeChangedError as error:
+        raise CliError(
+            f"failed to export volume {name}: {error}\nThe file is unusable. Scale the services "
+            "that write to the volume to 0 first or, if its files are independent, add --live."
+        ) from error
     except (ValueError, OSError, DaemonUnreachableError) as error:
         raise CliError(f"failed to export volume {name}: {error}\nThe file is unusable.") from error
-    started = {*daemon.get(f"{path}/users").texts("All")} - {*before.texts("All")}
-    use = "It was not in use."
-    if started or before.texts("Active"):
-        use = "WARNING: it was in use, so files that changed meanwhile may be inconsistent."
-    echo(f"Exported {name} ({human_size(reader.tell())}). {use}", err=True)
+    echo(f"Exported {name} ({human_size(reader.tell())}).", err=True)
+
+
+# COMPAT(0.6): its nodes do not check for changes, so any task that had the volume counts as one.
+def _check_unused(daemon: Client, path: str, before: JsonObject, reader: ArchiveReader) -> None:
+    """Spoil the complete archive and raise, unless no task has run with the volume meanwhile."""
+    is_unused = False
+    try:
+        started = {*daemon.get(f"{path}/users").texts("All")} - {*before.texts("All")}
+        is_unused = not started and not before.texts("Active")
+    finally:
+        if not is_unused:
+            reader.spoil_copy()
+    if not is_unused:
+        raise VolumeChangedError("")
 
 
 def _check_hostnames(reader: ArchiveReader, expected: dict[str, object]) -> None:
@@ -488,20 +511,22 @@ def remove(*, names: tuple[str, ...], force: bool, node: str, offline: bool) -> 
     "--all",
     "is_all",
     is_flag=True,
-    help="Remove all unused volumes, not just anonymous ones.",
+    help="Also remove the named volumes that have never stored data on the node.",
 )
 @click.option("-f", "--force", is_flag=True, help="Do not prompt for confirmation.")
 def prune(*, is_all: bool, force: bool) -> None:
-    """Remove unused volumes.
+    """Remove unused anonymous volumes.
 
-    By default, only anonymous volumes are removed.
+    A named volume with data is removed only by `hivewire volume rm`, or with its stack.
     """
     daemon = client(is_for_one_node=True)
-    kind = "all volumes" if is_all else "all anonymous volumes"
+    kind = "all anonymous and empty volumes" if is_all else "all anonymous volumes"
     if not force:
         click.confirm(f"Delete {kind} that no task uses?", abort=True)
     query = {"filters": {"all": ["true"]}} if is_all else None
     deleted = daemon.post("/volumes/prune", query)
     if names := deleted.texts("VolumesDeleted"):
         echo("Deleted Volumes:\n" + "\n".join(names))
+    if kept := ", ".join(deleted.texts("VolumesKept")):
+        echo(f"Kept {kept}. To delete a volume's data, run `hivewire volume rm VOLUME`.", err=True)
     echo(f"Total reclaimed space: {deleted.number('SpaceReclaimed')} bytes")

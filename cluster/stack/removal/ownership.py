@@ -1,11 +1,12 @@
 """Decides which volumes `stack rm --volumes` deletes (pure).
 
 The record that a volume is a stack's is its label `STACK_LABEL`. A node sets that label when it
-creates the volume for one of the stack's tasks, and removes it when the stack declares the volume
-external (`cluster.volumes.catalog`). It therefore outlives the stack's services.
+creates the volume for one of the stack's tasks, and removes it when the volume becomes external or
+another stack mounts it (`cluster.volumes.ownership`). It therefore outlives the stack's services.
 
 Invariants:
 - A name alone, even with the stack's prefix, never selects a volume.
+- Nor does the label alone, which releases up to 0.6 have also left on copies and shared volumes.
 - All copies of a volume are kept if one of them is not the stack's, or has another user.
 
 Source: decision 0113.
@@ -13,7 +14,7 @@ Source: decision 0113.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from cluster.client.json_object import JsonObject
@@ -21,6 +22,7 @@ from cluster.client.specs import bound_service, release_command
 from cluster.compose.fields import MOUNTS
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.syntax.text import printable
+from cluster.model.volume import RESTORED
 
 _SERVICE_NAME_LABEL = "com.docker.swarm.service.name"
 
@@ -91,11 +93,12 @@ def plan_volumes(stack: str, services: Sequence[JsonObject], survey: ClusterVolu
     ]
     labeled, unlabeled = _split_by_label(stack, survey)
     mounts = [mount for service in services for mount in _volume_mounts(service)]
-    concerned = {it.name for it in labeled}
-    concerned |= {it.text("Source") for it in mounts} | {it.text("Name") for it in bindings}
+    used = {it.text("Source") for it in mounts} | {it.text("Name") for it in bindings}
+    concerned = used | {it.name for it in labeled}
 
     # Of several reasons for one volume, the last is shown.
     reasons = dict(_lost_with_their_nodes(bindings, labeled))
+    reasons.update(_doubtful_labels(stack, labeled, used, survey))
     for copy in unlabeled:
         reasons[copy.name] = f"node {copy.node_name} has no record that it belongs to this stack"
     for volume, user in _other_users(others, survey):
@@ -123,6 +126,30 @@ def _split_by_label(
             group = labeled if volume.fields("Labels").get(STACK_LABEL) == stack else unlabeled
             group.append(VolumeCopy(name, node.node_id, node.node_name, created_at))
     return labeled, unlabeled
+
+
+def _doubtful_labels(
+    stack: str, labeled: Sequence[VolumeCopy], used: Collection[str], survey: ClusterVolumes
+) -> Iterator[tuple[str, str]]:
+    """Yield the name and a note for each volume that may hold other data than its label says.
+
+    Args:
+        stack: Name of the stack.
+        labeled: The volumes with the stack's label.
+        used: The volumes that the stack's services mount, or to which its replicas are bound.
+        survey: The current state of the cluster.
+    """
+    unused = {it.name for it in labeled}.difference(used)
+    for name in unused:
+        if not name.startswith(f"{stack}_"):
+            yield name, "it has the stack's label, but may be a copy of one of its volumes"
+    for binding in survey.bindings:
+        name, service = binding.text("Name"), bound_service(binding)
+        is_real = not service.startswith("(")  # unlike the placeholder `RESTORED`
+        if service == RESTORED and name in unused:
+            yield name, "it was restored, and the stack has not used it"
+        elif is_real and not service.startswith(f"{stack}_"):
+            yield name, f"it holds the data of service {service}"
 
 
 def _lost_with_their_nodes(

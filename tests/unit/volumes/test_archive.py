@@ -173,7 +173,7 @@ def test_any_tree_that_is_sent_is_also_restored(
 @contextmanager
 def copying_meanwhile(source: Path, target: Path) -> Generator[None]:
     """Export and restore a volume. The block runs within the export of its last, large file."""
-    command = helper_command("cluster.volumes.archive", "export", str(source))
+    command = helper_command("cluster.volumes.archive", "export-live", str(source))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin
         assert process.stdout
@@ -185,7 +185,7 @@ def copying_meanwhile(source: Path, target: Path) -> Generator[None]:
     assert helper("restore", target, archive).stderr == b""
 
 
-def test_export_is_restorable_if_files_change_meanwhile(tmp_path: Path) -> None:
+def test_live_export_is_restorable_if_files_change_meanwhile(tmp_path: Path) -> None:
     (source := tmp_path / "source").mkdir()
     for name in "abc":
         (source / name).write_bytes(b"x" * 2**21)
@@ -224,7 +224,7 @@ os.listxattr = listxattr
 
 
 def test_hard_link_is_exported_with_its_data_if_the_first_one_is_deleted(source: Path) -> None:
-    archive = helper("export", source, MANIFEST, setup=DELETED_AFTER_LISTING).stdout
+    archive = helper("export-live", source, MANIFEST, setup=DELETED_AFTER_LISTING).stdout
     assert helper("restore", new := source.with_name("new"), archive).stderr == b""
     assert (new / "directory/file").read_text() == "data"
     assert not (new / "hard").exists()
@@ -240,7 +240,7 @@ os.fstat = fstat
 
 
 def test_export_omits_data_that_is_appended_after_a_hole_meanwhile(source: Path) -> None:
-    archive = helper("export", source, MANIFEST, setup=GROWN_AFTER_OPENING).stdout
+    archive = helper("export-live", source, MANIFEST, setup=GROWN_AFTER_OPENING).stdout
     command = ("tar", "-xO", "data/sparse")
     assert subprocess.check_output(command, input=archive) == bytes(4096)
     assert helper("restore", source.with_name("new"), archive).stderr == b""

@@ -401,7 +401,6 @@ def test_external_volume_loses_only_the_label_of_its_own_stack(tmp_path: Path) -
     open_catalog(tmp_path).create("db", labels, {})
     for request in (
         VolumeRequest("/data", "db"),
-        VolumeRequest("/data", "db", stack="other"),
         VolumeRequest("/data", "db", labels, stack="shop"),
     ):
         assert open_catalog(tmp_path).attach("task", [request])["/data"].labels == labels

@@ -58,7 +58,7 @@ async def test_restore_rebinds_and_keeps_the_existing_data(
 ) -> None:
     (data_directory(tmp_path / "n1", "data") / "a").write_text("exported")
     exported = await volume(shell, "export data")
-    assert "not in use" in exported.stderr
+    assert "Exported data" in exported.stderr
     await target.create("data", {}, {})
     (data_directory(tmp_path / "w1", "data") / "a").write_text("existing")
     restored = await volume(shell, "restore data --node w1 --force", exported.stdout_bytes)
@@ -119,9 +119,43 @@ async def test_restore_says_that_nothing_changed_if_the_node_disconnects_during_
     await assert_unchanged(shell, tmp_path)
 
 
-async def test_export_warns_if_the_volume_is_in_use(shell: Shell) -> None:
+async def test_export_succeeds_if_a_task_mounts_the_volume_but_changes_nothing(
+    shell: Shell,
+) -> None:
     await shell.backend.volumes.attach("task", [VolumeRequest("/data", "data")])
-    assert "it was in use" in (await volume(shell, "export data")).stderr
+    assert "Exported data" in (await volume(shell, "export data")).stderr
+
+
+async def test_export_of_a_changing_volume_fails_unless_live(shell: Shell, tmp_path: Path) -> None:
+    directory = data_directory(tmp_path / "n1", "data")
+    (directory / "log").touch()
+    script = "while :; do echo row >>log; sleep 0.005; done"
+    writer = await asyncio.create_subprocess_exec("sh", "-c", script, cwd=directory)
+    try:
+        failed = await volume(shell, "export data", code=1)
+        live = await volume(shell, "export --live data")
+    finally:
+        writer.kill()
+        await writer.wait()
+    assert "such as '/log'" in failed.stderr
+    assert "--live" in failed.stderr
+    refusal = await volume(shell, "restore data --node w1 -f", failed.stdout_bytes, code=1)
+    assert "changed during the export" in refusal.stderr
+    await assert_unchanged(shell, tmp_path)
+    await volume(shell, "restore data --node w1 -f", live.stdout_bytes)
+
+
+# COMPAT(0.6): its nodes do not check for changes.
+async def test_export_from_a_node_without_the_check_fails_if_the_volume_is_in_use(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.api.admin.volume_transfers.query_flag", Mock(return_value=True))
+    await volume(shell, "export data")
+    await shell.backend.volumes.attach("task", [VolumeRequest("/data", "data")])
+    failed = await volume(shell, "export data", code=1)
+    assert "--live" in failed.stderr
+    await volume(shell, "restore new --node w1 -f", failed.stdout_bytes, code=1)
+    await volume(shell, "export --live data")
 
 
 @pytest.mark.parametrize("length", [2560, 4100, 4608], ids=["directory", "data", "file"])

@@ -1,0 +1,131 @@
+"""An export fails if its volume changes, and its output then cannot be restored."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import subprocess
+import tempfile
+from collections.abc import Callable, Generator
+from pathlib import Path
+
+import pytest
+
+from cluster.volumes.change_check import ChangeCheck, Reading
+from cluster.volumes.tar_format import VolumeChangedError
+from tests.support.prerequisites import NAMESPACES, requires
+from tests.unit.prepared_helpers import prepared
+from tests.unit.volumes.archive_process import helper
+from tests.unit.volumes.exports import MANIFEST, decode
+
+pytestmark = requires(NAMESPACES)
+
+
+def fill(directory: Path) -> Path:
+    """Create files that are exported in the order `z`, `large`, `a`."""
+    directory.mkdir(exist_ok=True)
+    (directory / "z").write_bytes(b"old")
+    (directory / "large").write_bytes(b"x" * 2**21)
+    (directory / "a").write_bytes(b"old")
+    return directory
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    return fill(tmp_path / "source")
+
+
+@pytest.fixture
+def source_in_memory() -> Generator[Path]:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        yield fill(Path(directory))
+
+
+def export(source: Path, meanwhile: Callable[[], object]) -> tuple[int, bytes]:
+    """Return the exit code and output of an export. `meanwhile` runs within the file `large`."""
+    command = prepared("", "cluster.volumes.archive", "export", str(source))
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin
+        assert process.stdout
+        with process.stdin:
+            process.stdin.write(MANIFEST)
+        archive = process.stdout.read(2**16)
+        meanwhile()
+        archive += process.stdout.read()
+    return process.returncode, archive
+
+
+def assert_fails(source: Path, meanwhile: Callable[[], object]) -> None:
+    code, archive = export(source, meanwhile)
+    assert code
+    with pytest.raises(VolumeChangedError):
+        decode(archive)
+    assert subprocess.run(["tar", "-t"], input=archive, capture_output=True, check=False).returncode
+
+
+def rewrite_with_old_times(path: Path) -> None:
+    status = path.stat()
+    path.write_bytes(b"new")
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+CHANGES: dict[str, Callable[[Path], object]] = {
+    "rewrite": rewrite_with_old_times,
+    "same content": lambda path: path.write_bytes(b"old"),
+    "delete": Path.unlink,
+    "rename": lambda path: path.rename(path.with_name("b")),
+    "create": lambda path: path.with_name("b").touch(),
+    "chmod": lambda path: path.chmod(0o600),
+}
+
+
+@pytest.mark.parametrize("name", ["z", "a"], ids=["already read", "not yet read"])
+@pytest.mark.parametrize("change", CHANGES)
+def test_export_fails_if_a_file_changes(source: Path, change: str, name: str) -> None:
+    assert_fails(source, lambda: CHANGES[change](source / name))
+
+
+@pytest.mark.parametrize("fixture", ["source", "source_in_memory"])
+def test_export_fails_if_a_dirty_mapped_page_changes(
+    request: pytest.FixtureRequest, fixture: str
+) -> None:
+    directory: Path = request.getfixturevalue(fixture)
+    with (directory / "z").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+        pages.write(b"1")
+        assert_fails(directory, lambda: pages.write(b"2"))
+
+
+def test_export_succeeds_if_files_are_only_open_or_read(source: Path) -> None:
+    with (source / "z").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+        pages.write(b"new")
+        os.posix_fallocate(file.fileno(), 0, 2**22)
+        code, archive = export(source, (source / "z").read_bytes)
+    assert code == 0
+    assert helper("restore", restored := source.with_name("new"), archive).stderr == b""
+    assert (restored / "z").read_bytes() == (source / "z").read_bytes()
+
+
+@pytest.mark.parametrize(("ctime_ns", "tick_s"), [(7 * 10**9, 2.0), (7 * 10**9 + 1, 0.01)])
+def test_check_waits_for_the_clock_and_then_cleans_the_pages(
+    monkeypatch: pytest.MonkeyPatch, ctime_ns: int, tick_s: float
+) -> None:
+    calls: list[object] = []
+    monkeypatch.setattr("time.sleep", calls.append)
+    monkeypatch.setattr("cluster.linux.syscalls.sync_file_system", calls.append)
+    ChangeCheck([("/a", os.stat_result((0,) * 10, {"st_ctime_ns": ctime_ns}))])
+    waited_s, synced = calls
+    assert isinstance(waited_s, float)
+    assert waited_s >= tick_s
+    assert synced == "/"
+
+
+def test_check_fails_for_an_older_timestamp_after_the_clock_was_set_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("time.sleep", lambda _: None)
+    monkeypatch.setattr("cluster.linux.syscalls.sync_file_system", lambda _: None)
+    check = ChangeCheck([("/a", os.stat_result((0,) * 10, {"st_ctime_ns": 9}))])
+    reading = Reading()
+    reading.add_entry("/a", os.stat_result((0,) * 10, {"st_ctime_ns": 8}))
+    with pytest.raises(VolumeChangedError):
+        check.verify(reading, reading)
