@@ -34,7 +34,7 @@ from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.volume import service_of_slot
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.directory_calls import make_directories
-from cluster.volumes.path_aliases import aliases_of, certain_aliases_of
+from cluster.volumes.path_aliases import aliases_of, certain_aliases_of, mounted_parts_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, ServerDownError, VolumeStore
 from cluster.volumes.task_disks import Source
@@ -226,12 +226,19 @@ class TaskMounts:
     def _check_no_state(self, mounts: Sequence[Mount], sources: Mapping[str, str]) -> None:
         """Refuse a volume, or a mount from `DOCKER_ROOT`, that would expose the node's state.
 
-        That happens if a volume, or the directory of all volumes, is mounted from above the state.
+        That happens if a volume, or the directory of all volumes, is mounted from above the state,
+        or if a part of the state is mounted inside a volume.
         """
         mountinfo = read_mountinfo()
         docker_root = str(self._store.docker_root)
-        paths = map(str, self._state)
-        aliases = {alias: path for path in paths for alias in certain_aliases_of(path, mountinfo)}
+        aliases = {
+            alias: path
+            for path in map(str, self._state)
+            for alias in (
+                *certain_aliases_of(path, mountinfo),
+                *mounted_parts_of(path, mountinfo, exempt=docker_root),
+            )
+        }
         for mount in mounts:
             source = sources.get(mount.target, "")
             if mount.kind is not MountKind.VOLUME and not is_in(source, docker_root):

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from cluster.linux.mount_table import MountEntry, is_in, mount_of, parse_mounts
 
+_NFS = ("nfs", "nfs4")
+
 
 def aliases_of(path: str, mountinfo: str) -> list[str]:
     """Return the `whole_aliases_of` a path, followed by other mount points of parts of it."""
@@ -36,8 +38,26 @@ def certain_aliases_of(path: str, mountinfo: str) -> list[str]:
     The kernel lists `/` as the root of every NFS mount, so all exports of one file system look like
     the same directory.
     """
-    is_on_nfs = mount_of(path, parse_mounts(mountinfo)).kind in ("nfs", "nfs4")
+    is_on_nfs = mount_of(path, parse_mounts(mountinfo)).kind in _NFS
     return [path] if is_on_nfs else whole_aliases_of(path, mountinfo)
+
+
+def mounted_parts_of(path: str, mountinfo: str, exempt: str) -> list[str]:
+    """Return the mount points of files and directories from inside `path`, except on NFS.
+
+    Args:
+        path: An absolute path without symlinks.
+        mountinfo: Contents of /proc/self/mountinfo.
+        exempt: A directory whose contents are no such parts, even if it is inside `path`.
+    """
+    if mount_of(path, parse_mounts(mountinfo)).kind in _NFS:
+        return []
+    inside, mounts = _locate(path, mountinfo)
+    exempt_inside, exempt_mounts = _locate(exempt, mountinfo)
+    # Volumes on the same file system may be mounted in place from anywhere, even from above `path`.
+    is_exempt_nested = exempt_mounts == mounts and not is_in(inside, exempt_inside)
+    parts = [it for it in mounts if is_in(it.root, inside)]
+    return [it.point for it in parts if not (is_exempt_nested and is_in(it.root, exempt_inside))]
 
 
 def _locate(path: str, mountinfo: str) -> tuple[str, list[MountEntry]]:

@@ -161,6 +161,20 @@ async def test_volume_that_is_mounted_from_above_the_data_root_is_refused(
     assert not await hidden_from("other", config)
 
 
+@pytest.mark.parametrize("source", ["db", "/var/lib/docker"])
+@pytest.mark.parametrize("part", ["worker/secrets", "anything"])
+async def test_volume_in_which_a_part_of_the_state_is_mounted_is_refused(
+    tmp_path: Path, part: str, source: str
+) -> None:
+    config = NodeConfig(data_root=tmp_path / "data", run_root=tmp_path / "run")
+    volumes = config.data_root / "docker/volumes"
+    bind(config.data_root / part, volumes / "db/_data/part")
+    bind(volumes / "third/_data", volumes / "other/_data/third")
+    with pytest.raises(ForbiddenError, match="it would expose"):
+        await hidden_from(source, config)
+    assert not await hidden_from("other", config)
+
+
 @pytest.mark.parametrize("place", ["", "raft"])
 async def test_state_in_the_directory_of_all_volumes_blocks_only_the_mounts_that_include_it(
     tmp_path: Path, place: str
