@@ -139,8 +139,8 @@ def test_volumes_that_are_not_the_stacks_alone_are_kept(world: World) -> None:
 
     shop.m1.hivewire("stack rm --volumes --force other")
     assert "shop_lent" in shop.volumes()
-    shop.m1.hivewire("stack rm --volumes --force shop")
-    assert shop.volumes() == {"outer", "shop_found", "shop_inspected"}
+    assert "nothing found" in shop.m1.hivewire("stack rm --volumes --force shop", status=1)
+    assert shop.volumes() == {"outer", "shop_found", "shop_lent", "shop_idle", "shop_inspected"}
 
 
 @simulated
