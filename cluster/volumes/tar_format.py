@@ -13,7 +13,7 @@ which has the path of a changed file if one is known, and an invalid header.
 
 Invariant: a reader reaches the end of the top directory only if the whole file is intact.
 Source: pax(1); "Storing Sparse Files" (format 1.0) and `SCHILY.xattr` in GNU tar's manual;
-`docs/decisions/0067-volume-exports-and-restores.md`.
+`docs/design/volume-exports.md`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Decides whether a volume may be restored from an export, and which copy it replaces (pure).
 
-See `docs/decisions/0067-volume-exports-and-restores.md`.
+See `docs/design/volume-exports.md`.
 """
 
 from __future__ import annotations
