@@ -118,8 +118,8 @@ def _needs_replicas(snapshot: Snapshot, service: Service, *, has_served: bool) -
 def estimated_outage(tasks: Group) -> Outage | None:
     """Return the wait for the oldest live task, including the unused tasks that it has replaced.
 
-    This stands in for the record where there is none: for one-off tasks, on a worker, and below
-    the level of `OUTAGES`. The wait may have begun while an old task still served.
+    This stands in for the record where there is none: for one-off tasks, and on a worker. The
+    wait may have begun while an old task still served.
     """
     waits: list[float] = []
     for slot in slots_of(tasks.values()).values():

@@ -14,7 +14,6 @@ from dataplane.addressing import endpoint_mac
 from dataplane.egress import EgressPolicy
 from dataplane.kernel import names, netns
 from dataplane.kernel.rules import ingress_rules
-from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import VXLAN_PORT
@@ -135,26 +134,6 @@ async def test_guard_checks_every_packet_from_the_first_egress_policy_on(site: L
         shell(node.namespace, f"nft delete table inet {names.egress_table(TASK.name)}")
         client.sendto(b"?", (str(underlay(CLIENT)), PORT))
         assert is_silent(server)
-
-
-async def test_guard_admits_tasks_under_the_previous_releases_table(site: Lab) -> None:
-    """COMPAT(0.5): the guard is created before the node's table is replaced."""
-    node = site.nodes[1]
-    await node.apply(PLAN)
-    await node.kill()
-    table = f"ip {names.TABLE}"
-    shell(node.namespace, f"nft 'flush chain {table} presence; delete chain {table} presence'")
-    shell(node.namespace, f"nft add chain {table} prerouting_guard")
-
-    guard = FlushGuard()
-    netns.run_in_namespace(node.namespace, lambda: guard.prepare(desired_state(PLAN)))
-    try:
-        assert names.GUARD_TABLE in shell(node.namespace, "nft list tables")
-        with listening(site.client, socket.SOCK_DGRAM, PORT) as server:
-            send(site.sandbox(TASK), b"new", underlay(CLIENT), PORT)
-            assert server.recv(100) == b"new"
-    finally:
-        guard.remove()
 
 
 async def test_hook_for_source_rules_comes_and_goes_with_them(site: Lab) -> None:

@@ -78,18 +78,12 @@ def test_only_the_server_runs_again(tmp_path: Path) -> None:
 
 
 def test_upgrade_repeats_no_seed_and_restores_no_secret(tmp_path: Path) -> None:
-    old = previous_release.unpack(tmp_path / "old")
+    old = previous_release.unpack(tmp_path / "old", "0.5.0")
     file = tmp_path / "compose.yaml"
     key = tmp_path / "key"
 
     def prepare(node: Node) -> None:
         node.environment = {"PYTHONPATH": str(old)}
-
-    def upgrade(node: Node) -> None:
-        node.stop_daemon()
-        node.environment = {}
-        node.start_daemon()
-        wait_until("the manager is back", lambda: node.api.call("GET", "/swarm"))
 
     def deploy(node: Node, declaration: str, *, is_old: bool = False, status: int = 0) -> str:
         file.write_text(UPGRADED_STACK % declaration)
@@ -109,23 +103,16 @@ def test_upgrade_repeats_no_seed_and_restores_no_secret(tmp_path: Path) -> None:
         m1.hivewire("secret update s_key -", stdin="current")
         before = tasks()
 
-        upgrade(m2)
-        for is_old in (False, True):
-            assert "retired value" in deploy(m2, "restart: on-failure", is_old=is_old, status=1)
+        for node in lab.nodes:
+            node.stop_daemon()
+            node.environment = {}
+        for node in lab.nodes:
+            node.start_daemon()
+        wait_until("the upgrade is over", lambda: "0.5.0" not in m1.docker("node ls"))
+        assert "retired value" in deploy(m2, "restart: on-failure", status=1)
         key.write_text("current")
-        for node in (m1, m2):
-            assert "Nothing was changed" in deploy(node, "", status=1)
-            assert "Finish the upgrade" in deploy(node, "restart: 'no'", status=1)
-            deploy(node, "restart: on-failure")
-            deploy(node, "", is_old=True)
-        assert tasks() == before
-
-        upgrade(m1)
         wait_until("doctor names the seed", lambda: "s_seed may be down" in m1.findings())
         assert "Nothing was changed" in deploy(m1, "", status=1)
-        wait_until(
-            "the upgrade is over", lambda: previous_release.RELEASE not in m1.docker("node ls")
-        )
         deploy(m1, "restart: 'no'")
         assert "may be down" not in m1.findings()
         assert m1.hivewire("service ls").count("0/1 (1/1 completed)") == 2

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
-from cluster.control.batch import decide_all
 from cluster.control.scheduler import assign
 from cluster.control.volumes.restores import plan_restore
 from cluster.dispatch.snapshot_view import view_of
 from cluster.model.ids import NetworkId, NodeId, ServiceId
-from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL, check_features
 from cluster.model.task import TaskState, hostname, short_id, slot_name
 from cluster.model.volume import RESTORED, VolumeBinding, VolumeMove
 from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutVolumeBinding, ReleaseVolume
@@ -25,6 +24,7 @@ from cluster.state.kept_hostnames import (
     with_restored_hostnames,
 )
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import all_bindings
 from cluster.volumes.tar_format import read_hostnames_untrusted
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
@@ -48,8 +48,15 @@ def hostnames(world: World, *commands: str) -> dict[str, str]:
     return {slot_name(task): hostname(task) for task in running}
 
 
-def set_level(world: World, level: int) -> None:
-    world.snapshot = replace(world.snapshot, level=level)
+def without_kept_hostnames(world: World, command: str) -> dict[str, str]:
+    """Return `hostnames`, and leave the state as release 0.5 has stored it."""
+    with (
+        patch("cluster.control.stateful.keeps_hostname", return_value=False),
+        patch("cluster.control.volumes.bindings.keeps_hostname", return_value=False),
+    ):
+        found = hostnames(world, command)
+    assert not any(it.hostname for it in all_bindings(world.snapshot))
+    return found
 
 
 def restore(world: World, exported: dict[str, str], volume: str = "data", node: str = "a") -> None:
@@ -70,14 +77,10 @@ def restore(world: World, exported: dict[str, str], volume: str = "data", node: 
         "service db volumes=cache,data",
     ],
 )
-@pytest.mark.parametrize("is_from_previous_release", [False, True])
-def test_replica_keeps_its_hostname(
-    world: World, event: str, is_from_previous_release: bool
-) -> None:
-    set_level(world, PREVIOUS_LEVEL if is_from_previous_release else LEVEL)
-    before = hostnames(world, DB)
+@pytest.mark.parametrize("is_from_old_release", [False, True])
+def test_replica_keeps_its_hostname(world: World, event: str, is_from_old_release: bool) -> None:
+    before = (without_kept_hostnames if is_from_old_release else hostnames)(world, DB)
     (first,) = world.tasks()
-    set_level(world, LEVEL)
     run(world, "run")
     assert world.tasks() == [first], "recording the hostname does not touch the task"
     world.handle(event)
@@ -85,33 +88,19 @@ def test_replica_keeps_its_hostname(
     assert hostnames(world, f"{DB} image=v3") == before
 
 
-def test_nothing_is_recorded_until_the_last_node_is_upgraded(world: World) -> None:
-    set_level(world, PREVIOUS_LEVEL)
-    world.handle(DB)
-    check_features(decide_all(world.snapshot, world.now, world.rng), PREVIOUS_LEVEL)
-    latest = hostnames(world, "run", f"{DB} image=v2")
-    check_features(world.snapshot.volumes, PREVIOUS_LEVEL)
-    assert latest == {"db.1": short_id(world.tasks()[-1].id)}
-    set_level(world, LEVEL)
-    assert hostnames(world, "run", f"{DB} image=v3") == latest
-
-
 @pytest.mark.parametrize(("mode", "replica"), [("replicated", "db.1"), ("global", "db.a")])
 def test_pending_task_gets_the_hostname_of_the_task_that_ended_before_the_upgrade(
     world: World, mode: str, replica: str
 ) -> None:
-    set_level(world, PREVIOUS_LEVEL)
-    before = hostnames(world, f"{DB} mode={mode}")
+    before = without_kept_hostnames(world, f"{DB} mode={mode}")
     world.handle(f"report {replica}#1 failed\norchestrate\nat 60\norchestrate\nallocate")
-    set_level(world, LEVEL)
     world.apply(assign.decide(world.snapshot, world.now))
     assert hostnames(world) == before
 
 
 def test_slot_whose_node_was_removed_to_finish_the_upgrade_keeps_its_hostname(world: World) -> None:
     world.handle("node b")
-    set_level(world, PREVIOUS_LEVEL)
-    before = hostnames(world, DB)
+    before = without_kept_hostnames(world, DB)
     run(world, "remove a")
     restore(world, {}, node="b")
     assert hostnames(world) == before

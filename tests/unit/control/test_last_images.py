@@ -7,9 +7,8 @@ from dataclasses import replace
 import pytest
 
 from cluster.model.ids import NodeId
-from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL, check_features
 from cluster.model.volume import VolumeMove
-from cluster.state.changes import BeginMove, Change, ReleaseVolume
+from cluster.state.changes import BeginMove, Change, PutVolumeBinding, ReleaseVolume
 from cluster.state.volumes import all_bindings
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
@@ -31,6 +30,12 @@ def images(world: World, *commands: str) -> list[str]:
     return [it.image for it in all_bindings(world.snapshot)]
 
 
+def forget_images(world: World) -> None:
+    """Leave the bindings as release 0.5 has stored them."""
+    world.apply([PutVolumeBinding(replace(it, image="")) for it in all_bindings(world.snapshot)])
+    assert [it.image for it in all_bindings(world.snapshot)] == [""]
+
+
 def test_binding_has_the_latest_digest_after_its_service_is_removed(world: World) -> None:
     assert images(world, f"{DB} image={FIRST}") == [FIRST]
     assert images(world, f"{DB} image=db:1") == [""]
@@ -38,11 +43,9 @@ def test_binding_has_the_latest_digest_after_its_service_is_removed(world: World
 
 
 def test_image_is_recorded_after_the_upgrade_without_a_new_task(world: World) -> None:
-    world.snapshot = replace(world.snapshot, level=PREVIOUS_LEVEL)
-    assert images(world, f"{DB} image={FIRST}") == [""]
-    check_features(world.snapshot.volumes, PREVIOUS_LEVEL)
+    images(world, f"{DB} image={FIRST}")
+    forget_images(world)
     tasks = world.tasks()
-    world.snapshot = replace(world.snapshot, level=LEVEL)
     assert images(world) == [FIRST]
     assert world.tasks() == tasks
 
@@ -59,10 +62,9 @@ def test_binding_is_not_rewritten_after_a_release_or_during_a_move(
 ) -> None:
     """The write could be committed after the move, and bind the replica to the source again."""
     world.handle("node b")
-    world.snapshot = replace(world.snapshot, level=PREVIOUS_LEVEL)
-    assert images(world, f"{DB} image={FIRST} restart=none", "report db.1#1 failed") == [""]
+    images(world, f"{DB} image={FIRST} restart=none", "report db.1#1 failed")
+    forget_images(world)
     world.apply([change])
     before = world.snapshot.volumes
-    world.snapshot = replace(world.snapshot, level=LEVEL)
     run(world, "run")
     assert world.snapshot.volumes == before

@@ -9,7 +9,6 @@ import pytest
 from cluster.api.engine.event_diff import events_between
 from cluster.control import outages
 from cluster.control.batch import decide_all
-from cluster.control.incremental import changed_services
 from cluster.control.problem_rules.observations import Observations
 from cluster.control.problems import find_problems
 from cluster.model.ids import ServiceId
@@ -100,19 +99,6 @@ def test_update_after_a_crash_loop_does_not_restart_the_clock() -> None:
 def test_replacement_of_a_lost_replica_does_not_restart_the_clock() -> None:
     world = world_of(WEB + "node b\nnode a state=down\ndecide\nat 100\nremove a\ndecide")
     assert kinds(world, after_s=0) == "service-down"
-
-
-def test_outage_is_estimated_until_all_nodes_are_upgraded() -> None:
-    world = world_of(STOPPING, level=OUTAGES.level - 1)
-    assert outage_of(world) is None
-    assert kinds(world) == "replica-slow"
-    world.handle("report web.1#1 shutdown\ndecide\nat 115\nservice web image=z\ndecide")
-    world.handle("report web.1#2 shutdown\ndecide")
-    assert kinds(world, after_s=10) == "replica-slow"
-
-    upgraded = replace(world.snapshot, level=OUTAGES.level)
-    assert changed_services(world.snapshot, upgraded)
-    assert outages.decide(upgraded, world.now)
 
 
 def test_record_changes_no_version_and_causes_no_event() -> None:

@@ -33,6 +33,7 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.cluster import Cluster, ClusterSpec, RootCa
 from cluster.model.ids import ClusterId, NodeId, new_id
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
+from cluster.model.protocol_level import LEVEL
 from cluster.state.changes import Change, PutCluster, PutNode
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Committer
@@ -121,7 +122,7 @@ class World:
         node = Node(
             id=certified.node,
             spec=NodeSpec(role=role),
-            description=NodeDescription(hostname=f"host-{len(taken)}"),
+            description=NodeDescription(hostname=f"host-{len(taken)}", protocol_level=LEVEL),
             index=min(set(range(1, 100)) - taken),
             address=LOCALHOST,
             data_address=LOCALHOST,
@@ -299,7 +300,9 @@ async def running_managers(world: World, count: int) -> AsyncGenerator[list[Mana
         yield [await stack.enter_async_context(running(Manager(world))) for _ in range(count)]
 
 
-REGISTRATION = Registration(NodeDescription(hostname="joiner", nano_cpus=2_000_000_000))
+REGISTRATION = Registration(
+    NodeDescription(hostname="joiner", nano_cpus=2_000_000_000, protocol_level=LEVEL)
+)
 
 
 async def join_with(

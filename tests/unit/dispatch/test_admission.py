@@ -184,10 +184,12 @@ class Rivalry:
             await self.world.propose(PutNode(replace(change.node, id=rival)))
         return await self.world.proposer.propose(changes)
 
-    async def join(self, address: str = "192.0.2.9") -> Node:
+    async def join(
+        self, address: str = "192.0.2.9", registration: Registration = REGISTRATION
+    ) -> Node:
         await self.world.propose(PutCluster(self.world.cluster))
         token = self.world.cluster.join_tokens.worker
-        request = JoinRequest(token, new_request().csr, REGISTRATION)
+        request = JoinRequest(token, new_request().csr, registration)
         response = await self.admission.join(request, address)
         return self.world.snapshot().nodes[response.node]
 
@@ -346,17 +348,12 @@ def test_host_port_brackets_ipv6_addresses() -> None:
     assert host_port("::1", 5) == "[::1]:5"
 
 
-async def test_join_is_rejected_below_the_protocol_level(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+async def test_join_is_rejected_below_the_protocol_level(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     await rivalry.join()
-    (node,) = rivalry.world.snapshot().nodes.values()
-    description = replace(node.description, protocol_level=2)
-    await rivalry.world.propose(PutNode(replace(node, description=description)))
+    older = replace(REGISTRATION.description, protocol_level=protocol_level.PREVIOUS_LEVEL)
     with pytest.raises(FailedPreconditionError, match="upgrade the node"):
-        await rivalry.join()
+        await rivalry.join(registration=replace(REGISTRATION, description=older))
 
 
 async def test_join_is_rejected_from_a_host_that_uses_the_gateway_pool(tmp_path: Path) -> None:

@@ -34,6 +34,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import ClusterId, NodeId
 from cluster.model.node import Availability, NodeDescription, Role
+from cluster.model.protocol_level import LEVEL
 from cluster.state.changes import DeleteNode, PutCluster, PutNode
 from tests.unit.dispatch.control_plane import (
     REGISTRATION,
@@ -113,7 +114,7 @@ async def test_join_token_grants_its_role(world: World, manager: Manager, role: 
 
 async def test_join_stores_node_registration(world: World, manager: Manager) -> None:
     registration = Registration(
-        NodeDescription(hostname="far", engine_labels={"zone": "b"}),
+        NodeDescription(hostname="far", engine_labels={"zone": "b"}, protocol_level=LEVEL),
         address="192.0.2.7",
         gossip_port=17946,
         data_address="198.51.100.7",

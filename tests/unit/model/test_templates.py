@@ -13,10 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.agent.tasks.run_spec import NodeFacts, build_run_spec
-from cluster.model.errors import ClusterError, FailedPreconditionError
+from cluster.model.errors import ClusterError
 from cluster.model.ids import NodeId, ServiceId, TaskId
-from cluster.model.protocol_level import check_features
-from cluster.model.service import Service, ServiceSpec, TaskSpec
+from cluster.model.service import TaskSpec
 from cluster.model.task import Task
 from cluster.model.templates import (
     Value,
@@ -26,7 +25,6 @@ from cluster.model.templates import (
     has_literal_braces,
     values_of,
 )
-from cluster.state.changes import PutService
 from tests.support.previous_release import CHECKOUT, release_commit
 
 TASK = Task(
@@ -145,14 +143,3 @@ def test_variable_keeps_the_meaning_that_it_has_in_release_0_5(value: str) -> No
     else:
         assert not has_literal_braces(value)
         assert expanded == expand(value, values) == expected
-
-
-def test_literal_braces_wait_until_no_node_would_reject_them() -> None:
-    def change(value: str) -> PutService:
-        spec = ServiceSpec("web", TaskSpec("x", environment=(("A", value),)))
-        return PutService(Service(ServiceId("s1"), spec))
-
-    check_features([change("{{.Task.Slot}}")], 2)
-    check_features([change("{{.Message}}")], 3)
-    with pytest.raises(FailedPreconditionError, match="finish the upgrade"):
-        check_features([change("{{.Message}}")], 2)

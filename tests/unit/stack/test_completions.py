@@ -8,7 +8,6 @@ from cluster.api.dashboard.state import ServiceRows
 from cluster.compose.fields import Json
 from cluster.compose.service import with_compose_defaults
 from cluster.compose.tree import YamlNode
-from cluster.model.protocol_level import LEVEL
 from cluster.model.service import RestartCondition
 from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from cluster.model.volume import VolumeBinding
@@ -155,20 +154,6 @@ async def test_new_deploy_section_does_not_repeat_a_completed_service(shell: She
     assert "`restart: on-failure`" in await deploy(shell, SEEDED, swarm, "--dry-run", code=1)
     await deploy(shell, SEEDED, f"{section}, restart: on-failure")
     assert not running(shell, "x_seed")
-
-
-async def test_completed_service_keeps_its_restart_policy_during_an_upgrade(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await complete(shell)
-    monkeypatch.setattr("cluster.stack.completions._POLICY_IGNORED_LEVEL", LEVEL + 1)
-    before = specs(shell)
-    assert "Finish the upgrade" in await deploy(shell, SEEDED, "restart: 'no'", code=1)
-    assert specs(shell) == before
-    await deploy(shell, SEEDED, "restart: on-failure")
-    assert specs(shell)["x_seed"].task == before["x_seed"].task
-    changed = "restart: 'no', environment: [A=1]"
-    assert "runs again" in await deploy(shell, SEEDED, changed, "--dry-run")
 
 
 async def test_server_that_completes_fails_the_deployment_and_can_be_rolled_back(

@@ -86,8 +86,9 @@ async def assert_deploys(shell: Shell) -> None:
     scaled = "deploy: {replicas: 2}"
     write(guarded, f"{plain}, networks: [default, n]", f"{scaled}, configs: [c]", rest=rest % "two")
     output = await shell.run(*DEPLOY)
-    plan = output.removesuffix("Submitted release 2 of x\n")  # COMPAT(0.5): its client omits this
-    assert plan.splitlines() == [
+    *plan, summary = output.splitlines()
+    assert summary == "Submitted release 2 of x"
+    assert plan == [
         "  unchanged network x_default",
         "+ create    network x_n",
         "~ update    config  x_c",
@@ -160,9 +161,10 @@ configs: {script: {file: ./script}}
 """
 
 
-async def test_unchanged_file_changes_no_service_of_the_old_client(
-    release: Path, shell: Shell, tmp_path: Path
+async def test_unchanged_file_changes_no_service_that_release_0_5_has_stored(
+    shell: Shell, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    release = previous_release.unpack(tmp_path_factory.mktemp("release") / "code", "0.5.0")
     for name, text, mode in (("key", "k", 0o400), ("script", "s", 0o755), ("acme.json", "", 0o600)):
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(mode)

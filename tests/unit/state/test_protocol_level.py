@@ -151,13 +151,5 @@ def test_manager_refuses_a_snapshot_above_its_level() -> None:
         Sessions(Replica(), sessions_max=1).restore(msgspec.msgpack.encode(((), state)))
 
 
-def test_literal_braces_in_a_variable_need_level_3() -> None:
-    spec = ServiceSpec("s", TaskSpec("image", environment=(("FORMAT", "{{ name }}"),)))
-    change = PutService(Service(ServiceId("s"), spec))
-    check_features([change], 3)
-    with pytest.raises(FailedPreconditionError, match="as text in a variable"):
-        check_features([change], 2)
-
-
 def test_level_rises_before_the_cluster_object_exists() -> None:
     assert after(joined(1, 2), described(1, 3)).level == 3

@@ -278,48 +278,10 @@ def certificate(name: str) -> c.PutFile:
     return file(name, b"-----BEGIN CERTIFICATE-----")
 
 
-def member(name: str) -> c.PutNode:
-    return c.PutNode(node(ord(name), level=2))
-
-
-@pytest.mark.parametrize("change", [site, certificate, member])
-@virtual
-async def test_upgrade_keeps_the_order_of_hostnames_certificates_and_roles(
-    change: Callable[[str], c.Change],
-) -> None:
-    managers = Managers(level=2)
-    accepted = await asyncio.gather(*(managers.transact(only_first(change(it))) for it in "ab"))
-    assert sorted(accepted) == [False, True]
-    assert managers.replica.snapshot().specs_version == 0, "older managers do not count"
-
-
-@virtual
-async def test_other_changes_keep_the_clusters_version_during_an_upgrade() -> None:
-    managers = Managers(level=2)
-    cluster = managers.replica.snapshot().cluster
-    assert await managers.transact(always(service("a")))
-    assert managers.replica.snapshot().cluster == cluster
-
-
-@virtual
-async def test_request_from_before_the_end_of_an_upgrade_is_checked_again() -> None:
-    managers = Managers(level=2)
-
-    async def upgrade_and_overtake() -> None:
-        upgraded = node(1, level=3)
-        await managers.writer()([c.DescribeNode(NODE, upgraded.description, "", 0, "", "")])
-        assert await managers.transact(only_first(site("b")))
-
-    await asyncio.gather(
-        managers.transact(only_first(site("a")), delay_s=1.0), upgrade_and_overtake()
-    )
-    assert managers.names() == ["b"]
-
-
 @virtual
 async def test_snapshot_at_any_index_gives_the_same_state_as_the_log() -> None:
     managers = Managers(level=2)
-    await managers.transact(always(service("old")))
+    await managers.writer()([service("old")])
     await managers.writer()([c.DescribeNode(NODE, node(1, level=3).description, "", 0, "", "")])
     await managers.writer()([c.SetTurn(NodeId("crashed"), is_waiting=True)])
     await asyncio.gather(*map(managers.transact, (always(service(it)) for it in "abcd")))
@@ -397,15 +359,18 @@ async def test_rejection_in_an_unchanged_state_is_not_repeated() -> None:
 
 @virtual
 async def test_request_that_always_loses_fails_instead_of_starving_the_others() -> None:
-    managers = Managers(level=2)
+    managers = Managers()
 
-    async def lose(_changes: Sequence[c.Change]) -> int:
-        await managers.writer()([bound("data")])
+    async def lose(changes: Sequence[c.Change]) -> int:
+        if all(isinstance(it, c.SetTurn) for it in changes):
+            return await managers.writer()(changes)
+        await _Delayed(managers, COMMIT_S).propose(encode_changes([bound("data")]))  # out of turn
         raise ConflictError("another write came first")
 
     with pytest.raises(UnavailableError, match="too many simultaneous changes"):
         await transact_alone(managers.replica, lose, always(service("a")))
-    assert asyncio.get_running_loop().time() == pytest.approx(ATTEMPTS_MAX * COMMIT_S)
+    commits = ATTEMPTS_MAX + 1  # one asks for a turn
+    assert asyncio.get_running_loop().time() == pytest.approx(commits * COMMIT_S)
 
 
 @virtual
@@ -449,45 +414,6 @@ def test_installed_snapshot_wakes_only_the_current_watchers() -> None:
     assert (former.is_set(), current.is_set()) == (False, True)
 
 
-UPDATES: dict[str, tuple[c.Change, bool]] = {
-    "same hostname": (site("site"), False),
-    "no hostname": (service("site"), False),
-    "secret without a certificate": (file("password", b"secret"), False),
-    "config with a certificate": (
-        c.PutFile(replace(certificate("config").file, kind=FileKind.CONFIG)),
-        False,
-    ),
-    "labels of a secret": (c.RelabelFile(FileId("cert"), "cert", {}, 0.0), False),
-    "name of a secret": (c.RelabelFile(FileId("cert"), "other", {}, 0.0), True),
-    "same role": (member("a"), False),
-    "other role": (c.PutNode(node(ord("a"), level=2, role=Role.WORKER)), True),
-}
-
-
-@pytest.mark.parametrize("name", UPDATES)
-@virtual
-async def test_update_is_ordered_during_an_upgrade_only_if_it_can_conflict(name: str) -> None:
-    """Each rewrite of the cluster object fails a concurrent `swarm update`."""
-    change, can_conflict = UPDATES[name]
-    managers = Managers(level=2)
-    await managers.writer()([site("site"), certificate("cert"), member("a")])
-    before = managers.replica.snapshot().cluster
-    assert await managers.transact(always(change))
-    assert (managers.replica.snapshot().cluster != before) == can_conflict
-
-
-@virtual
-async def test_request_that_replaces_the_cluster_object_is_not_undone_during_an_upgrade() -> None:
-    managers = Managers(level=2)
-    cluster = managers.replica.snapshot().cluster
-    assert cluster is not None
-    changed = replace(cluster, join_tokens=JoinTokens("new", "new"))
-    assert await managers.transact(always(c.PutCluster(changed), member("a")))
-    stored = managers.replica.snapshot().cluster
-    assert stored is not None
-    assert stored.join_tokens == changed.join_tokens
-
-
 @virtual
 async def test_request_is_committed_before_the_cluster_object_exists() -> None:
     replica = Replica()
@@ -526,16 +452,15 @@ async def test_request_that_is_canceled_before_its_retry_changes_nothing() -> No
 async def test_request_that_arrives_during_a_commit_has_its_own_outcome(
     doomed: str, error: type[ClusterError], committed: str
 ) -> None:
-    managers = Managers(level=2)
+    managers = Managers()
 
     async def propose(changes: Sequence[c.Change]) -> int:
-        is_first = len(managers.log) == 1
-        await managers.writer()([bound("data")])
+        if len(managers.log) > 1 and service(doomed) not in changes:
+            return await managers.writer()(changes)
+        await _Delayed(managers, COMMIT_S).propose(encode_changes([bound("data")]))  # out of turn
         if service(doomed) in changes:
             raise error("failed")
-        if is_first:
-            raise ConflictError("another write came first")
-        return await managers.writer()(changes)
+        raise ConflictError("another write came first")
 
     async with committing(managers.replica, propose) as committer:
 
@@ -549,9 +474,9 @@ async def test_request_that_arrives_during_a_commit_has_its_own_outcome(
 
 
 @virtual
-async def test_secret_is_created_and_relabeled_in_one_commit_during_an_upgrade() -> None:
+async def test_secret_is_created_and_relabeled_in_one_commit() -> None:
     changes = file("a", b"x"), c.RelabelFile(FileId("a"), "b", {}, 0.0)
-    assert await Managers(level=2).transact(always(*changes))
+    assert await Managers().transact(always(*changes))
 
 
 @virtual

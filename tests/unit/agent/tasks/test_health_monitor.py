@@ -123,11 +123,8 @@ async def test_unhealthy_task_gets_no_traffic_and_fails(tmp_path: Path) -> None:
     assert bench.status(bench.task.id).reason is Reason.UNHEALTHY
 
 
-@pytest.mark.parametrize(("level", "phase"), [(2, Phase.NOT_LISTENING), (3, Phase.UNHEALTHY)])
 @virtual
-async def test_unhealthy_replica_is_passed_over_on_all_ports_and_in_dns(
-    tmp_path: Path, level: int, phase: Phase
-) -> None:
+async def test_unhealthy_replica_is_passed_over_on_all_ports_and_in_dns(tmp_path: Path) -> None:
     bench = Checked(tmp_path, B)
     bench.driver.listening = {("tcp", 80)}  # so that its records have a bitmap while it is healthy
     ports = (published(8080), replace(published(8443), target_port=443))
@@ -141,12 +138,12 @@ async def test_unhealthy_replica_is_passed_over_on_all_ports_and_in_dns(
         return set(map(str, found.addresses))
 
     async with bench.task_manager() as task_manager:
-        task_manager.set_cluster_info(replace(info(), level=level))
+        task_manager.set_cluster_info(info())
         task_manager.set_assignment(told)
         await asyncio.sleep(7)
         bench.checked.does = FAILS
         await asyncio.sleep(60)
-        assert bench.phase() is phase
+        assert bench.phase() is Phase.UNHEALTHY
         assert not decode_untrusted(bench.ether.said_by(A, NET)[bound.id]).open_ports
         assert not list(task_manager.network.faults())
         assert resolve("web") == {"10.0.1.11"}

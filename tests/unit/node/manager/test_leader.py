@@ -17,6 +17,7 @@ from cluster.model.labels import (
     AT_MOST_ONE_LABEL,
 )
 from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, NodeState, Role
+from cluster.model.protocol_level import LEVEL
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.node.manager.leader import Leader
 from cluster.state.changes import PutCluster, PutNode, PutService
@@ -77,7 +78,7 @@ class StalledDisk:
 async def test_slot_gets_one_task_although_proposals_commit_after_their_timeout() -> None:
     replica, epoch, loop = Replica(), 1_800_000_000.0, asyncio.get_running_loop()
     consensus = LocalConsensus(replica)
-    description = NodeDescription("a", features=frozenset(Feature))
+    description = NodeDescription("a", features=frozenset(Feature), protocol_level=LEVEL)
     node = Node(NodeId("a"), NodeSpec(Role.WORKER), description, 1, state=NodeState.READY)
     spec = with_labels(ServiceSpec("db", TaskSpec("x")), {AT_MOST_ONE_LABEL: "true"})
     cluster = Cluster(ClusterId("c"), ClusterSpec(), b"", b"", JoinTokens("", ""))

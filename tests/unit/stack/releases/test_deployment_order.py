@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import pytest
 
 from cluster.client.api import Client
-from cluster.client.json_object import JsonObject
 from cluster.stack import lock
 from cluster.stack.releases.history import History
 from tests.unit.cli.conftest import Shell
@@ -145,18 +144,3 @@ async def test_later_deployment_that_was_killed_is_not_replaced(
             await shell.run(*deploy("3").split())
     assert OVERTAKEN in earlier.result()
     assert deployed(shell) == "3"
-
-
-async def test_deployment_works_through_a_manager_that_reports_no_index(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # COMPAT(0.5): its managers answer as for any unknown route.
-    find = Client.find
-
-    def find_on_old_manager(daemon: Client, path: str) -> JsonObject | None:
-        return find(daemon, path.replace("raft-index", "unknown"))
-
-    monkeypatch.setattr(Client, "find", find_on_old_manager)
-    for version in "12":
-        await shell.run(*deploy(version).split())
-    assert deployed(shell) == "2"

@@ -159,17 +159,6 @@ async def test_history_names_the_user_and_the_commit(
     assert listed.split() == [f"ana,{commit}", f"ana,{commit}-dirty"]
 
 
-async def test_history_is_the_same_if_the_manager_cannot_list_releases(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for version in (1, 2):
-        await shop.deploy(web=app(version))
-    await shop.run("stack rollback --detach shop")
-    listed = await shop.history()
-    monkeypatch.setattr(Client, "find", Mock(return_value=None))  # COMPAT(0.5)
-    assert await shop.history() == listed == ["1 (current) detached", "2 detached, rolled back"]
-
-
 async def test_failed_deployments_do_not_displace_the_rollback_target(shop: Shop) -> None:
     await shop.deploy(web=app(1))
     for _ in range(RELEASES_MAX):

@@ -8,19 +8,13 @@ import re
 import shlex
 from base64 import b64encode
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from cluster.api.admission import rotation
-from cluster.api.admission.retired_secrets import check_content, retire_by_path, retired_by
-from cluster.model.errors import FailedPreconditionError
-from cluster.model.ids import FileId
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.protocol_level import check_features
-from cluster.model.secret_config import EMPTY_TEMPLATE, RETIRED_VALUES, FileKind
-from cluster.state.apply import apply
+from cluster.model.secret_config import EMPTY_TEMPLATE, FileKind
 from cluster.state.changes import Change, PutNetwork
 from tests.unit.cli.conftest import Shell
 
@@ -121,27 +115,6 @@ async def test_value_stays_retired_after_its_version_is_removed(shop: Shop) -> N
     await shop.run("secret rm shop_key@2")
     write("key", "second")
     assert RETIRED in await shop.refusal()
-
-
-async def test_previous_value_is_refused_while_a_node_has_an_older_level(shop: Shop) -> None:
-    # COMPAT(0.5): its managers would drop the digests.
-    snapshot = replace(shop.shell.backend.snapshot(), level=RETIRED_VALUES.level - 1)
-    (old,) = (it for it in snapshot.files.values() if it.kind is FileKind.SECRET)
-    new = replace(old, id=FileId("new"), data=b"second", revision=2)
-    new = replace(new, retired=retired_by(snapshot, new))
-    changes = rotation.update(snapshot, old, new, 0.0, None)
-    check_features(changes, snapshot.level)
-    with pytest.raises(FailedPreconditionError, match=RETIRED):
-        check_content(apply(snapshot, changes, snapshot.index + 1), old)
-
-
-async def test_new_name_changes_no_secret_while_a_node_has_an_older_level(shop: Shop) -> None:
-    # COMPAT(0.5): its managers would drop the digests.
-    (first,) = shop.shell.backend.snapshot().services.values()
-    await shop.deploy(name="renamed")
-    snapshot = shop.shell.backend.snapshot()
-    assert retire_by_path(snapshot, first, 0.0)
-    assert not retire_by_path(replace(snapshot, level=RETIRED_VALUES.level - 1), first, 0.0)
 
 
 async def test_variable_does_not_restore_a_retired_value(
