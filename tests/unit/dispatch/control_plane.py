@@ -77,7 +77,8 @@ class World:
             ca_key=root.key,
             join_tokens=new_join_tokens(root.certificate),
         )
-        self.proposer = Proposer(LocalConsensus(self.replica), self.replica)
+        self.consensus = LocalConsensus(self.replica)
+        self.proposer = Proposer(self.consensus, self.replica)
 
     @property
     def root(self) -> RootCa:

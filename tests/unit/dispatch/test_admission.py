@@ -44,7 +44,7 @@ from cluster.model.node import Feature, Node, NodeDescription, NodeSpec, Role
 from cluster.model.syntax.host_port import host_port
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteNode, PutCluster, PutNode
-from cluster.state.codec import encode_snapshot
+from cluster.state.codec import encode_changes, encode_snapshot
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision, Transact
 from tests.fakes.committer import committing, transact_alone
@@ -181,7 +181,8 @@ class Rivalry:
         if self.defeats and change is not None:
             self.defeats -= 1
             rival = NodeId(f"rival-{self.defeats}")
-            await self.world.propose(PutNode(replace(change.node, id=rival)))
+            command = encode_changes([PutNode(replace(change.node, id=rival))])
+            await self.world.consensus.propose(command)  # out of turn
         return await self.world.proposer.propose(changes)
 
     async def join(
