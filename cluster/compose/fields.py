@@ -19,7 +19,6 @@ Json = dict[str, object]
 
 MOUNTS = "TaskTemplate.ContainerSpec.Mounts"
 """The path of the mounts in a service spec."""
-IMAGE_LABEL = "com.docker.stack.image"
 SOURCE_LABEL = "com.docker.stack.source"
 """The path of the file of a secret, or of a config that holds a file of a relative mount."""
 _WORD_PART = re.compile(

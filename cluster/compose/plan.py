@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import cast
 
-from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.fields import Json
+from cluster.model.label_names import IMAGE_LABEL
 
 _USER_KEYS = frozenset({"Labels", "Options", "DriverOpts", "Sysctls"})
 """Objects with user-defined keys, in which empty values are significant."""

@@ -13,7 +13,6 @@ from typing import cast
 
 from cluster.compose.devices import device_labels
 from cluster.compose.fields import (
-    IMAGE_LABEL,
     Json,
     duration_ns,
     extra_hosts,
@@ -35,7 +34,7 @@ from cluster.compose.ports import read_ports, with_host_addresses
 from cluster.compose.project import Project
 from cluster.compose.tree import Problems, YamlNode
 from cluster.model.container import NO_ENTRY_POINT
-from cluster.model.label_names import STACK_LABEL
+from cluster.model.label_names import IMAGE_LABEL, PULL_POLICY_LABEL, STACK_LABEL
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL, has_compose_defaults
 from cluster.model.stack.names import fitted_name
 
@@ -139,7 +138,8 @@ class PullPolicy(Enum):
 
 def pull_policy(node: YamlNode) -> PullPolicy | None:
     """Return the `pull_policy` of a service, or None if it has none, or one without an effect."""
-    match node.at("pull_policy").text():
+    label = labels(node.at("deploy").at("labels")).get(PULL_POLICY_LABEL)
+    match node.at("pull_policy").text() or label:
         case "always":
             return PullPolicy.ALWAYS
         case "missing" | "if_not_present" | "never":

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 
 from cluster.model.ids import NodeId
-from cluster.model.local_image import COPIES, ImageCopies, digest_of
+from cluster.model.local_image import COPIES, RESERVED_TAGS_MAX, ImageCopies, digest_of, forgotten
 from cluster.model.node import Availability, Condition, Feature, Node, NodeState, Role
 from cluster.model.task import TaskState
 from cluster.state.changes import Change, SetImageCopies, SetImageTag
@@ -48,7 +48,9 @@ def decide(
         owner = snapshot.nodes.get(tag.node)
         is_orphan = owner is None or owner.spec.role is not Role.MANAGER
         if is_orphan and tag.digest and tag.digest not in used:
-            changes.append(SetImageTag(name, None, replaces=tag.digest))
+            changes.append(SetImageTag(name, forgotten(tag, snapshot.level), replaces=tag.digest))
+    reserved = [name for name, it in snapshot.image_tags.items() if it.is_reserved]
+    changes += (SetImageTag(name, None, replaces="") for name in reserved[:-RESERVED_TAGS_MAX])
     return changes
 
 

@@ -140,6 +140,15 @@ def is_same_registry(image: str, other: str) -> bool:
     return registry_domain(_split_domain(image)[0]) == registry_domain(_split_domain(other)[0])
 
 
+def is_same_tag(image: str, other: str) -> bool:
+    """Return whether two references have the same name and tag, whatever their digests are."""
+    try:
+        first, second = parse_reference(image), parse_reference(other)
+    except InvalidArgumentError:
+        return False
+    return bool(first.tag) and first.tagged == second.tagged
+
+
 def _split_domain(text: str) -> tuple[str, str]:
     """Split a name into registry and remainder.
 

@@ -7,12 +7,17 @@ A local image is identified by the digest of its manifest. Services refer to it 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
 
 from cluster.model.ids import NodeId
+from cluster.model.protocol_level import Since
 from cluster.model.service import Platform
 
 COPIES = 2
 """Number of nodes that keep each local image that a service uses."""
+RESERVED_TAGS = Since(4, "reserved names of removed images")
+RESERVED_TAGS_MAX = 1000
+"""Limit on the tags that stay reserved after their images are gone. The oldest records go first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +33,19 @@ class ImageTag:
     """The image's ID, which, unlike its digest, is independent of the layers' compression."""
     is_unconfirmed: bool = False
     """Whether only an archive has chosen the tag. Services then cannot use it without a digest."""
+    is_reserved: Annotated[bool, RESERVED_TAGS] = False
+    """Whether its image is gone. It has no digest then, and refers to no registry either."""
+
+
+def forgotten(tag: ImageTag, level: int) -> ImageTag | None:
+    """Return the record that remains of a tag whose image is gone, if any.
+
+    Anyone might own the name in a registry, so a name that services could use stays reserved.
+    """
+    # COMPAT(0.6): its nodes cannot store a reservation.
+    if tag.is_unconfirmed or level < RESERVED_TAGS.level:
+        return None
+    return ImageTag("", tag.node, is_reserved=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from cluster.compose.service import PullPolicy, pull_policy
 from cluster.compose.stack import Stack
 from cluster.model.problems import CLEAN_EXIT_REMEDY
 from cluster.model.stack.purpose import FINAL_CONDITIONS, Purpose
+from cluster.stack.images.requests import is_needed
 from cluster.terminal.service_status import is_job, status_of
 
 _POLICY = "TaskTemplate.RestartPolicy"
@@ -68,10 +69,17 @@ class Completions:
             self.one_off_tasks.add(name)
 
     def with_fixed_image(self) -> frozenset[str]:
-        """Return the completed one-off tasks that do not follow their tags."""
+        """Return the completed one-off tasks that do not follow their tags.
+
+        One that a service of its tag depends on is a migration, and needs that service's version.
+        """
         definitions = self._stack.definitions["service"]
-        policies = {it: pull_policy(definitions[it]) for it in self.one_off_tasks}
-        return frozenset(it for it in policies if policies[it] is not PullPolicy.ALWAYS)
+        return frozenset(
+            it
+            for it in self.one_off_tasks
+            if pull_policy(definitions[it]) is not PullPolicy.ALWAYS
+            and not is_needed(self._stack, it)
+        )
 
     def compared(self, desired: Json) -> Json:
         """Return a spec as the managers compare it with its tasks, to decide on a replacement.

@@ -7,22 +7,20 @@ relative mounts and an image's `VOLUME` paths (`storage`).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.client.json_object import JsonObject
-from cluster.client.specs import image_of
 from cluster.compose.dependencies import Condition, Dependency, pre_start_name
 from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
 from cluster.stack.defaults import with_deployed_defaults
 from cluster.stack.derived_jobs import derived_job
-from cluster.stack.images.requests import RequestReader, is_bound
+from cluster.stack.images.requests import RequestReader
 from cluster.stack.images.selection import (
     ImageChoice,
     ImageRequest,
     choose_image,
-    is_tag,
     possible_choices,
 )
 from cluster.stack.inputs import Inputs
@@ -63,7 +61,6 @@ def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> De
         check_renamed_sources(stack, observed.deployed)
     stack = _volume_decider(stack, observed).decide(declared, observed.node_volumes, frozen)
     stack = replace(stack, services=with_shared_volumes(stack.services))
-    stack = replace(stack, notes=[*stack.notes, *_policy_notes(stack, inputs, observed)])
     return Decision(_with_pre_start_jobs(stack), images)
 
 
@@ -72,7 +69,8 @@ def image_requests(
 ) -> dict[str, ImageRequest]:
     """Return the image request of each service and `pre_start` job, by name."""
     specs = map(JsonObject, _with_pre_start_jobs(inputs.stack).services)
-    reader = _request_reader(inputs, services, bindings)
+    option = inputs.options.resolve_image
+    reader = RequestReader(inputs.stack, services, bindings, inputs.built, option)
     return {it.text("Name"): reader.read(it) for it in specs}
 
 
@@ -93,32 +91,6 @@ def volume_questions(inputs: Inputs, observed: Observations) -> NodeQuestions:
         for choice in possible_choices(request, observed.images, frozen):
             possible_paths[name].update(observed.declared_volumes.get(choice.reference) or ())
     return _volume_decider(stack, observed).questions(possible_paths)
-
-
-def _request_reader(
-    inputs: Inputs, services: Mapping[str, JsonObject], bindings: Sequence[JsonObject]
-) -> RequestReader:
-    return RequestReader(
-        inputs.stack, services, bindings, inputs.built, inputs.options.resolve_image
-    )
-
-
-def _policy_notes(stack: Stack, inputs: Inputs, observed: Observations) -> Iterator[str]:
-    """Mention `pull_policy` for each service that gets its first data, and will need one."""
-    reader = _request_reader(inputs, observed.services, observed.bindings)
-    for spec in map(JsonObject, stack.services):
-        name = spec.text("Name")
-        image = image_of(spec)
-        can_move = is_tag(image) and image not in inputs.built.names
-        if not can_move or reader.has_policy(name, image):
-            continue
-        was_bound = name in observed.services and is_bound(observed.services[name].at("Spec"))
-        if not was_bound and is_bound(spec):
-            yield (
-                f"{name} has data, so deployments fail once the tag {image} moves. Add "
-                "`pull_policy: missing` to keep its image, or `pull_policy: always` to follow "
-                "the tag"
-            )
 
 
 def _choose_images(

@@ -81,6 +81,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
             plan = _decide_and_try(daemon, inputs, observed, messages)
             history = History(daemon, stack.name)
 
+        plan.check_has_effect()
         record_external(daemon, stack.name, stack.external_volumes)
         with recording(history, plan, inputs, start) as record:
             _perform(plan, history, options)
@@ -88,6 +89,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
             wait_for_copies(daemon, stack.name, quiet=options.quiet)
         if not options.quiet:
             _print_summary(daemon, stack.name, record, options)
+        plan.print_kept_images()
 
 
 def _check_has_services(stack: Stack, options: DeployOptions) -> None:
@@ -131,9 +133,12 @@ def _decide_and_try(
 
 
 def _print_dry_run(plan: Plan, builds: StackBuild | None) -> None:
+    if builds is None:  # only a build shows whether its services change
+        plan.check_has_effect()
     build_lines = builds.lines() if builds else []
     echo("\n".join([*build_lines, *plan.lines(is_built=builds is None)]))
     plan.report.print_warnings(is_dry_run=True)
+    plan.print_kept_images()
 
 
 def _print_summary(daemon: Client, stack: str, record: Record, options: DeployOptions) -> None:

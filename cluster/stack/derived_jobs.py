@@ -10,8 +10,8 @@ import re
 
 from cluster.client.json_object import JsonObject
 from cluster.client.specs import CONTAINER, parent_of
-from cluster.compose.fields import IMAGE_LABEL, Json
-from cluster.model.label_names import JOB_OF_LABEL, STACK_LABEL
+from cluster.compose.fields import Json
+from cluster.model.label_names import IMAGE_LABEL, JOB_OF_LABEL, STACK_LABEL
 
 _INHERITED = re.compile(r"hivewire\.(?!https|port\.|balance|ready|attached|schedule).*")
 """Labels that a job inherits. Those of other programs could make a proxy route requests to it."""

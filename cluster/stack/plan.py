@@ -26,6 +26,7 @@ from cluster.client.specs import image_of, parent_of
 from cluster.compose.plan import StackAction, StackChange, render
 from cluster.compose.stack import Stack
 from cluster.stack.decision import Decision
+from cluster.stack.images.moved_tags import kept_tags
 from cluster.stack.images.selection import ImageChoice
 from cluster.stack.inputs import DeployOptions
 from cluster.stack.object_steps import ObjectPlanner
@@ -110,6 +111,22 @@ class Plan:
     def has_changes(self) -> bool:
         """Return whether any step creates, updates or removes an object."""
         return any(step.change.action is not StackAction.UNCHANGED for step in self.steps)
+
+    def check_has_effect(self) -> None:
+        """Check that the deployment does not ignore a moved tag that is its only possible purpose.
+
+        Raises:
+            CliError: If it does.
+        """
+        if not self.has_changes():
+            for kept in kept_tags(self.images):
+                self.report.reject("service", kept.services[0], kept.refusal())
+            self.report.raise_errors()
+
+    def print_kept_images(self) -> None:
+        """Name the services that do not follow their moved tags, even if the command is quiet."""
+        for kept in kept_tags(self.images):
+            echo(kept.summary(), err=True)
 
     def perform(self, past: frozenset[str], *, quiet: bool) -> None:
         """Perform the steps in stages, without waiting for the last stage to converge.

@@ -53,7 +53,13 @@ def _requests(step: Step) -> Iterator[Json]:
         yield {**subject, "Action": StackAction.REMOVE}
     if step.body:
         action = StackAction.CREATE if step.is_recreated else step.change.action
-        yield {**subject, "Action": action, "Spec": step.body, "RegistryAuth": step.login}
+        yield {
+            **subject,
+            "Action": action,
+            "Spec": step.body,
+            "RegistryAuth": step.login,
+            "NewImage": step.is_image_requested,
+        }
 
 
 def obstacles(

@@ -17,9 +17,10 @@ from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange, differences
 from cluster.model.label_names import DEVICES_LABEL
-from cluster.model.stack.release import PEERS_HEADER
+from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.model.syntax.text import short_image
 from cluster.stack.decision import Decision
+from cluster.stack.images.moved_tags import disagreements, kept_tags
 from cluster.stack.images.resolver import LOGIN_HEADER
 from cluster.stack.images.selection import ImageChoice, ImageRequest, is_version_of
 from cluster.stack.object_steps import ObjectPlanner
@@ -45,11 +46,6 @@ _HELD_BACK = (
     "`hivewire service update --image {tag} {service}`. To run it for each new image, add "
     "`pull_policy: always`"
 )
-_CHOOSE_POLICY = """
-  It has data, so add one of these lines to the service:
-    pull_policy: missing  # keep its image
-    pull_policy: always   # follow the tag
-  To follow all tags this time only, pass `--resolve-image always`"""
 _KEEPS_OTHER = (
     "`pull_policy` keeps {running}, which it got outside of this file, instead of {tag}. Correct "
     "`image` or, to replace it, run `hivewire service update --image {tag} {service}`"
@@ -117,6 +113,11 @@ class ServicePlanner:
         for name, choice in self._images.items():
             self._report_moved_tag(name, choice)
         self._check_lookups()
+        for name, error in disagreements(self._images):
+            self._report.reject("service", name, error)
+        for kept in kept_tags(self._images):
+            if kept.sharers:
+                self._report.reject("service", kept.services[0], kept.refusal())
         return steps
 
     def review(self, draft: Step, result: JsonObject) -> Step:
@@ -152,7 +153,12 @@ class ServicePlanner:
     def _draft(self, name: str) -> Step:
         choice = self._images[name]
         spec = choice.image.applied_to(self._specs[name])
-        headers = choice.login
+        is_requested = choice.request.is_requested
+        headers = {
+            **choice.login,
+            PEERS_HEADER: " ".join(self._specs),
+            NEW_IMAGE_HEADER: "true" if is_requested else "false",
+        }
         existing = self._existing.get(name)
         is_recreated = existing is not None and must_recreate(existing, spec)
         if existing is None:
@@ -167,10 +173,17 @@ class ServicePlanner:
             spec = with_run_count(spec, existing.at("Spec"), is_repeated=is_repeated)
             lines = (_REPEATED,) if is_repeated else ()
             change = StackChange(StackAction.UPDATE, "service", name, lines)
-        write = partial(self._write, name, spec, {**headers, PEERS_HEADER: " ".join(self._specs)})
+        write = partial(self._write, name, spec, headers)
         body = self._objects.with_ids(spec)
         login = headers.get(LOGIN_HEADER, "")
-        return Step(change, write, body, is_recreated=is_recreated, login=login)
+        return Step(
+            change,
+            write,
+            body,
+            is_recreated=is_recreated,
+            login=login,
+            is_image_requested=is_requested,
+        )
 
     def _write(self, name: str, spec: Json, headers: Mapping[str, str]) -> None:
         spec = self._objects.with_ids(spec)  # its secrets and configs exist by now
@@ -194,12 +207,8 @@ class ServicePlanner:
             self._report.print_warning(name, text)
 
     def _report_moved_tag(self, name: str, choice: ImageChoice) -> None:
-        """Reject or warn if a service does not get the image that its tag has."""
+        """Warn if a completed task, or a policy, keeps another image than its tag has."""
         tag = choice.request.image
-        if choice.unrequested is not None:
-            # The line that decides for a `pre_start` job belongs to its parent.
-            owner = parent_of(self._specs[name]) or name
-            self._report.reject("service", owner, _undecided(choice.reference, choice.unrequested))
         if choice.request.source != name:  # that service gets the warning
             return
         if choice.is_held_back:
@@ -234,15 +243,6 @@ class ServicePlanner:
         is_single = "Replicated" in parent.fields("Mode") and parent.number(_REPLICAS) <= 1
         if not is_single or parent.text("TaskTemplate.RestartPolicy.Condition") == "none":
             self._report.reject("service", job, _NOT_INTERRUPTIBLE)
-
-
-def _undecided(running: str, tagged: str) -> str:
-    """Return the error for a service with data whose tag may no longer be its `running` image."""
-    if "@" in running:
-        cause = f"its image is {short_image(running)}, but the tag is now {short_image(tagged)}"
-    else:
-        cause = f"it runs {running} without a digest, so its tag may have moved"
-    return cause + _CHOOSE_POLICY
 
 
 def _replaces_tasks(stored: Json, desired: Json) -> bool:

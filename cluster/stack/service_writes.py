@@ -61,7 +61,7 @@ def write_service(
     Args:
         daemon: Client for a manager.
         spec: The desired spec. The objects that it refers to must exist.
-        headers: Registry credentials, and the names of the stack's services (`PEERS_HEADER`).
+        headers: Registry credentials, and the headers of `cluster.model.stack.release`.
         planned: The service at the time of planning, or None if it did not exist.
         is_awaited: Whether it is a job that others wait for, whose tasks must not be stopped.
 
@@ -97,7 +97,7 @@ def _compare_and_write(
             _check_idle(daemon, planned)
             return _put(daemon, None, spec, headers)
         is_recreated = must_recreate(current, spec)
-        if not is_recreated and _has_spec(daemon, current, spec):
+        if not is_recreated and _has_spec(daemon, current, spec, headers):
             return []  # another client has made the same change
         if planned is None or differences(current.get("Spec"), planned.get("Spec")):
             raise CliError(f"service {name} was changed by another client: deploy again")
@@ -113,11 +113,11 @@ def _compare_and_write(
     raise NotYetError
 
 
-def _has_spec(daemon: Client, service: JsonObject, spec: Json) -> bool:
+def _has_spec(daemon: Client, service: JsonObject, spec: Json, headers: Mapping[str, str]) -> bool:
     """Return whether an update would have no effect. A manager adds the defaults in a dry run."""
     path = f"/services/{segment(service.text('ID'))}/update"
     query = {"version": str(service.number("Version.Index")), "dryRun": "true"}
-    desired = daemon.post(path, query, spec).at("Spec")
+    desired = daemon.post(path, query, spec, headers).at("Spec")
     runs_again = desired.number(_RUNS) > service.number(f"Spec.{_RUNS}")
     return not runs_again and not differences(service.get("Spec"), desired.raw())
 

@@ -43,6 +43,8 @@ class Step:
     """The spec of the service that the step removes, if any."""
     login: str = field(default="", repr=False)
     """The `X-Registry-Auth` header of a service's request, if any."""
+    is_image_requested: bool = False
+    """Whether a service's request asks for its image (`NEW_IMAGE_HEADER`)."""
 
 
 def gates(stack: Stack, steps: Sequence[Step]) -> Dependencies:

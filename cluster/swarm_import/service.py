@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from decimal import Decimal
 
 from cluster.api.docker_json.fields import Fields, Json
-from cluster.compose.fields import IMAGE_LABEL, non_empty
-from cluster.model.label_names import STACK_LABEL
+from cluster.compose.fields import non_empty
+from cluster.model.label_names import IMAGE_LABEL, STACK_LABEL
 from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
 from cluster.model.syntax.units import exact_duration, exact_size

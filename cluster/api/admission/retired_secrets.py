@@ -4,6 +4,10 @@ A value is retired when its secret gets another one, or when a service gets anot
 same path. A checkout that still has the value must not bring it back, because it may have leaked.
 The current version of a secret therefore keeps the digests of all values that it succeeds.
 
+For example, `key` has the value A, and `secret update` gives it B. The managers then refuse a stack
+file that has A, as `key` or under a new name, and a `service rollback` to the spec with A. Only
+`secret update` and `service update` can ask for A.
+
 Invariant: the digests stay on the managers. A reader could test guesses of a password with them.
 
 Source: decision 0099.
@@ -14,10 +18,11 @@ from __future__ import annotations
 import hashlib
 import posixpath
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from cluster.model.container import FileReference
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.secret_config import (
     EMPTY_TEMPLATE,
     RETIRED_VALUES_MAX,
@@ -69,67 +74,115 @@ def check_content(snapshot: Snapshot, new: SecretOrConfig) -> None:
     """
     if new.kind is not FileKind.SECRET or not _is_retired(snapshot, new.name, new.data):
         return
-    versions = versions_of(snapshot.files, new.kind, new.name)
-    earlier = [it for it in versions if it.replaced]
-    previous = max(earlier, key=lambda it: it.meta.version, default=None)
-    if len(earlier) == len(versions):
-        command = f"secret create {new.name} FILE"
-    elif previous is not None and previous.data == new.data:
-        command = f"secret update --rollback {new.name}"
-    else:
-        command = f"secret update {new.name} FILE"
+    command = _restore_command(snapshot, new.name, new.data)
     raise FailedPreconditionError(
         "its source has a retired value. To keep the current value, update the source or, if it is "
         f"a file, delete it. To restore the retired value, run `hivewire {command}`"
     )
 
 
-def check_switch(old: ServiceSpec, new: ServiceSpec, planned: Snapshot, stored: Snapshot) -> None:
-    """Check that a deployment does not restore a retired value under another secret's name.
+def check_switch(snapshot: Snapshot, service: Service, committed: Snapshot) -> None:
+    """Check that a stack's deployment does not restore a retired value under another name.
 
     Args:
-        old: The deployed spec of a service.
-        new: Its next spec.
-        planned: The state that has the secrets of `new`.
-        stored: The state before the deployment.
+        snapshot: The state before the update.
+        service: The service with its new spec.
+        committed: `snapshot` without the earlier steps of a trial, on which the remedy must work.
 
     Raises:
         FailedPreconditionError: If it does.
     """
+    stored = snapshot.services.get(service.id)
+    if stored is None or STACK_LABEL not in stored.spec.labels:
+        return
+    for dropped, added in _restored(snapshot, stored.spec, service.spec):
+        commands = [_switch_command(stored.spec.name, dropped, added)]
+        if added.id not in committed.files:
+            verb = "update" if _current(committed, added.name) else "create"
+            commands.insert(0, f"secret {verb} {added.name} FILE")
+        remedy = " and ".join(f"`hivewire {it}`" for it in commands)
+        raise FailedPreconditionError(
+            f"secret {added.name} has a retired value, which {dropped.name} has replaced. "
+            f"Update the Compose file or, to restore the retired value, run {remedy}"
+        )
+
+
+def check_rollback(snapshot: Snapshot, current: ServiceSpec, previous: ServiceSpec) -> None:
+    """Check that a service's previous spec has no value that was retired since.
+
+    Raises:
+        FailedPreconditionError: If it has.
+    """
+    name = current.name
+    keep = (
+        "To undo only the other changes, use `service update` or, for a stack, "
+        "`hivewire stack rollback`. To restore the retired value, run"
+    )
+    for dropped, added in _restored(snapshot, current, previous):
+        raise FailedPreconditionError(
+            f"the rollback would restore a retired value: secret {dropped.name} has replaced "
+            f"{added.name}. {keep} `hivewire {_switch_command(name, dropped, added)}`"
+        )
+    for reference, secret in _superseded(
+        snapshot, previous, {it.id for it in current.task.secrets}
+    ):
+        if _is_retired(snapshot, reference.name, secret.data):
+            raise FailedPreconditionError(
+                f"the rollback would restore a retired value of secret {reference.name}. {keep} "
+                f"`hivewire {_restore_command(snapshot, reference.name, secret.data)}`"
+            )
+
+
+def check_versions(snapshot: Snapshot, service: Service) -> None:
+    """Check that no secret was rotated since a client chose the versions for a service.
+
+    Raises:
+        FailedPreconditionError: If the service would newly get an earlier version.
+    """
+    # A derived job has the versions of its parent.
+    names = (service.spec.name, service.spec.settings.job_of)
+    owners = (it.spec for it in snapshot.services.values() if it.spec.name in names)
+    in_use = {it.id for owner in owners for it in owner.task.secrets}
+    for reference, _ in _superseded(snapshot, service.spec, in_use):
+        raise FailedPreconditionError(
+            f"secret {reference.name} was updated by another client: deploy again"
+        )
+
+
+def _superseded(
+    snapshot: Snapshot, spec: ServiceSpec, in_use: Container[str]
+) -> Iterator[tuple[FileReference, SecretOrConfig]]:
+    """Yield the references that would newly give a service an earlier version of their name."""
+    for reference in spec.task.secrets:
+        secret = snapshot.files.get(reference.id)
+        if secret is not None and secret.replaced == reference.name and secret.id not in in_use:
+            yield reference, secret
+
+
+def _restored(
+    snapshot: Snapshot, old: ServiceSpec, new: ServiceSpec
+) -> Iterator[tuple[FileReference, FileReference]]:
+    """Yield each secret that `new` drops, with one that it adds and that has a retired value."""
     for dropped in _only_in(old, new):
         for added in _only_in(new, old):
             is_pinned = dropped.names_version and added.names_version
             if is_pinned and dropped.base_name == added.base_name:
                 continue  # the file asks for an earlier value, such as the previous signing key
-            secret = planned.files.get(added.id)
-            if secret is None or not _is_retired(stored, dropped.base_name, secret.data):
-                continue
-            commands = [_switch_command(old.name, dropped, added)]
-            if secret.id not in stored.files:
-                verb = "update" if _current(stored, added.name) else "create"
-                commands.insert(0, f"secret {verb} {added.name} FILE")
-            remedy = " and ".join(f"`hivewire {it}`" for it in commands)
-            raise FailedPreconditionError(
-                f"secret {added.name} has a retired value, which {dropped.name} has replaced. "
-                f"Update the Compose file or, to restore the retired value, run {remedy}"
-            )
+            secret = snapshot.files.get(added.id)
+            if secret is not None and _is_retired(snapshot, dropped.base_name, secret.data):
+                yield dropped, added
 
 
-def check_versions(snapshot: Snapshot, service: Service) -> None:
-    """Check that no secret was rotated since a deployment chose the versions for a service.
-
-    Raises:
-        FailedPreconditionError: If the service would newly get an earlier version.
-    """
-    old = snapshot.services.get(service.id)
-    in_use = {it.id for it in old.spec.task.secrets} if old else set[str]()
-    for reference in service.spec.task.secrets:
-        secret = snapshot.files.get(reference.id)
-        is_superseded = secret is not None and secret.replaced == reference.name
-        if is_superseded and reference.id not in in_use:
-            raise FailedPreconditionError(
-                f"secret {reference.name} was updated by another client: deploy again"
-            )
+def _restore_command(snapshot: Snapshot, name: str, data: bytes) -> str:
+    """Return the command that makes a retired value the current one again."""
+    versions = versions_of(snapshot.files, FileKind.SECRET, name)
+    earlier = [it for it in versions if it.replaced]
+    previous = max(earlier, key=lambda it: it.meta.version, default=None)
+    if len(earlier) == len(versions):
+        return f"secret create {name} FILE"
+    if previous is not None and previous.data == data:
+        return f"secret update --rollback {name}"
+    return f"secret update {name} FILE"
 
 
 def _is_retired(snapshot: Snapshot, name: str, data: bytes) -> bool:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from cluster.api.admission import retired_secrets
 from cluster.api.admission.bound_data import check_bound_data, unmounted_volume_warnings
 from cluster.api.admission.egress_checks import check_egress, check_running_tasks
 from cluster.api.admission.hostnames import certificate_warnings, check_hostnames
 from cluster.api.admission.http_routing import routing_warnings
+from cluster.api.admission.moved_tags import has_data
 from cluster.api.admission.port_checks import check_reachable, port_warnings
 from cluster.api.admission.rotation import check_reference_names
 from cluster.api.admission.service_warnings import (
@@ -62,7 +64,7 @@ from cluster.model.service import (
     differs_only_in_update_settings,
     with_order_of,
 )
-from cluster.model.volume import exclusive_sources, has_own_data
+from cluster.model.volume import exclusive_sources
 from cluster.state.changes import ABSENT, PutService
 from cluster.state.ports import check_ingress
 from cluster.state.snapshot import Snapshot
@@ -120,9 +122,10 @@ def update_change(
     """
     if body is None:
         spec = _previous(service)
+        _check_rollback(service.spec, spec, snapshot)
     else:
         spec = _resolve(read_service_spec(body), snapshot)
-        if not _keeps_pulled_image(service.spec, spec):
+        if not _keeps_pulled_image(service, spec, snapshot):
             spec = with_local_image(spec, snapshot, images or {})
         spec = replace(spec, task=with_order_of(service.spec.task, spec.task))
         spec = _with_auth(spec, auth or _kept_auth(service, auth_from, spec.task.image))
@@ -152,10 +155,12 @@ def update_change(
 def consent_fields(spec: ServiceSpec, snapshot: Snapshot) -> Json:
     """Return the effects of storing a spec for which a client needs the user's consent.
 
-    Both fields are always present, because a client takes a missing one for an unknown risk.
+    The fields are always present, because a client takes a missing one for an unknown risk.
     """
     current = _current_spec(spec, snapshot)
+    stored = (it for it in snapshot.services.values() if it.spec.name == spec.name)
     return {
+        "HasData": any(has_data(it, snapshot) for it in stored),
         "StopsParent": bool(spec.settings.job_of and exclusive_sources(spec.task, spec.settings)),
         "LoosensAccess": [] if current is None else loosened(current, spec),
     }
@@ -194,14 +199,14 @@ def _current_spec(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec | None:
     return next((it.spec for it in snapshot.services.values() if it.spec.name == spec.name), None)
 
 
-def _keeps_pulled_image(old: ServiceSpec, new: ServiceSpec) -> bool:
+def _keeps_pulled_image(service: Service, new: ServiceSpec, snapshot: Snapshot) -> bool:
     """Return whether a service with data names the same image from a registry as before.
 
     If that is a tag, an upload may have taken it since. An update that does not ask for the upload,
     such as a change of the replica count, must not switch the service to it.
     """
-    is_same_image = new.task.image == old.task.image and not old.task.is_image_local
-    return is_same_image and not old.mode.is_global and has_own_data(old.task, old.settings)
+    old = service.spec.task
+    return new.task.image == old.image and not old.is_image_local and has_data(service, snapshot)
 
 
 def _differs_only_in_login(old: ServiceSpec, new: ServiceSpec) -> bool:
@@ -214,6 +219,17 @@ def _previous(service: Service) -> ServiceSpec:
     if service.previous_spec is None:
         raise FailedPreconditionError(f"service {service.id} does not have a previous spec")
     return service.previous_spec
+
+
+def _check_rollback(current: ServiceSpec, previous: ServiceSpec, snapshot: Snapshot) -> None:
+    """Check that a rollback, which does not show what it restores, undoes no protection."""
+    retired_secrets.check_rollback(snapshot, current, previous)
+    if subjects := loosened(current, previous):
+        raise FailedPreconditionError(
+            f"the rollback would lift a restriction: {', '.join(subjects)} would allow connections "
+            "that are now denied. To lift it, change its label with `service update --label-add` "
+            "or `--label-rm`, or deploy the earlier stack file"
+        )
 
 
 def _requested_rollback(now: float) -> UpdateStatus:

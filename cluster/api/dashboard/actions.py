@@ -11,18 +11,16 @@ from typing import Literal
 
 import msgspec
 
-from cluster.api.admission.service_changes import update_change
-from cluster.api.backend.cluster_store import ClusterStore
+from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.docker_json.fields import Json, as_object
 from cluster.api.docker_json.service_view import spec_view
 from cluster.api.http.lookup import find_node, find_service
-from cluster.api.http.request import commit
+from cluster.api.http.request import commit, fresh_snapshot
 from cluster.api.swarm.nodes import node_change
-from cluster.model.access import loosened
+from cluster.api.swarm.service_admission import ServiceRequest, Update, admit_service
 from cluster.model.daemon_remedies import change_setting
 from cluster.model.errors import (
     ConflictError,
-    FailedPreconditionError,
     ForbiddenError,
     InvalidArgumentError,
 )
@@ -30,6 +28,7 @@ from cluster.model.node import Availability
 from cluster.model.service import Service, ServiceMode
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
 
 
 class DashboardAction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -42,7 +41,7 @@ class DashboardAction(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replicas: int | None = None
 
 
-async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
+async def perform_untrusted(backend: StoreLocalAndRemote, body: Json) -> None:
     """Validate a dashboard action and commit it.
 
     Raises:
@@ -60,27 +59,40 @@ async def perform_untrusted(backend: ClusterStore, body: Json) -> None:
         action = msgspec.convert(body, DashboardAction)
     except msgspec.ValidationError as error:
         raise InvalidArgumentError(f"invalid action: {error}") from None
-    await commit(backend, lambda snapshot: ([_change(action, snapshot, backend.now())], None))
-
-
-def _change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
     if action.action in ("drain", "activate"):
-        node = find_node(snapshot, action.id)
-        availability = Availability.DRAIN if action.action == "drain" else Availability.ACTIVE
-        return node_change(snapshot, node, replace(node.spec, availability=availability), now)
+        await commit(backend, lambda it: ([_node_change(action, it, backend.now())], None))
+    else:
+        await _change_service(backend, action)
+
+
+def _node_change(action: DashboardAction, snapshot: Snapshot, now: float) -> Change:
+    node = find_node(snapshot, action.id)
+    availability = Availability.DRAIN if action.action == "drain" else Availability.ACTIVE
+    return node_change(snapshot, node, replace(node.spec, availability=availability), now)
+
+
+async def _change_service(backend: StoreLocalAndRemote, action: DashboardAction) -> None:
+    snapshot = await fresh_snapshot(backend)
+    service = _confirmed_service(action, snapshot)
+    body = None if action.action == "rollback" else _edited(service, action)
+    update = Update(service=service.id, version=action.version, body=body)
+    request = ServiceRequest(subject=update, images={}, is_edit=True)
+    admission = await admit_service(backend, request, snapshot, is_dry_run=False)
+
+    def decide(latest: Snapshot) -> Decision[list[str]]:
+        _confirmed_service(action, latest)
+        return admission.decide(latest)
+
+    await backend.transact(decide)
+
+
+def _confirmed_service(action: DashboardAction, snapshot: Snapshot) -> Service:
     service = find_service(snapshot, action.id)
     if service.meta.version != action.version:
         raise ConflictError(
             f"service {service.spec.name} has changed in the meantime: review it and try again"
         )
-    body = None if action.action == "rollback" else _edited(service, action)
-    change = update_change(service, body, snapshot, now)
-    if subjects := loosened(service.spec, change.service.spec):  # the page shows no warnings
-        raise FailedPreconditionError(
-            f"{subjects[0]} would allow connections that are now denied: use "
-            f"`hivewire service rollback {service.spec.name}`"
-        )
-    return change
+    return service
 
 
 def _edited(service: Service, action: DashboardAction) -> Json:

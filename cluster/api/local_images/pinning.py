@@ -3,7 +3,9 @@
 The manager does this for every client, because some send tags without digests, and a node cannot
 resolve the tag of a local image.
 
-Invariant: a tag that only an archive has chosen resolves neither to its image nor to a registry.
+Invariants:
+- A tag that only an archive has chosen resolves neither to its image nor to a registry.
+- A tag whose image was removed reaches a registry only after a manager has pulled it.
 """
 
 from __future__ import annotations
@@ -82,8 +84,24 @@ def check_archive_tag(snapshot: Snapshot, name: Reference, image_id: str) -> Non
             if (used := _named(spec.task.image, {})) and used.tagged == name:
                 reason = f"service {service.spec.name} uses it"
                 raise ConflictError(taken_message(name.familiar(), reason))
-    if recorded is not None:
+    if recorded is not None and not recorded.is_reserved:
         raise ConflictError(taken_message(name.familiar(), "another image has it"))
+
+
+def check_reserved(image: str, snapshot: Snapshot) -> None:
+    """Check that an image which is not local is no tag of a local image that was removed.
+
+    Raises:
+        ConflictError: If it is.
+    """
+    name = _named(image, {})
+    tag = None if name is None or name.digest else snapshot.image_tags.get(str(name))
+    if tag is not None and tag.is_reserved:
+        raise ConflictError(
+            f"image {image} was loaded or built, and has been removed. Anyone might own that name "
+            f"in a registry. Load or build it again or, to use the registry's image, run `hivewire "
+            f"image pull {image}` on a manager"
+        )
 
 
 def local_image_warnings(spec: ServiceSpec, current: ServiceSpec | None) -> Iterator[str]:
@@ -111,7 +129,9 @@ def resolve_local(name: Reference, snapshot: Snapshot, stored: LocalNames) -> Lo
     """
     if name.digest:
         return _resolve_digest(name, snapshot, stored)
-    tag = snapshot.image_tags.get(str(name)) or stored.get(name)
+    tag = snapshot.image_tags.get(str(name))
+    if tag is None or tag.is_reserved:
+        tag = stored.get(name)
     if tag is not None and tag.is_unconfirmed:
         owner = snapshot.nodes.get(tag.node)
         node = f"node {node_name(owner)}" if owner else "this node"

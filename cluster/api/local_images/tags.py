@@ -22,7 +22,7 @@ from cluster.images.reference import Reference
 from cluster.images.store import ImageStore
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.model.ids import NodeId
-from cluster.model.local_image import ImageTag
+from cluster.model.local_image import ImageTag, forgotten
 from cluster.model.service import Platform
 from cluster.state.changes import SetImageTag
 from cluster.state.local_images import images_in_use, live_copies
@@ -106,7 +106,7 @@ async def publish_pull(backend: StoreAndLocal, name: Reference) -> None:
         UnavailableError: If the tag cannot be recorded.
     """
     recorded = backend.snapshot().image_tags.get(str(name))
-    if recorded is not None and recorded.digest:
+    if recorded is not None and (recorded.digest or recorded.is_reserved):
         await publish_tags(backend, [name])
 
 
@@ -144,16 +144,20 @@ def tag_changes(
         stored: All tags in its store. Those of pulled images have no digest.
     """
     for name, tag in stored.items():
-        if tag.digest and name not in snapshot.image_tags:
+        known = snapshot.image_tags.get(name)
+        if tag.digest and (known is None or known.is_reserved):
             yield SetImageTag(name, tag, replaces="")
     used = images_in_use(snapshot)
     for name, recorded in snapshot.image_tags.items():
+        if recorded.is_reserved:
+            continue
         current = _tag_to_record(snapshot, name, stored[name]) if name in stored else None
         # A redeploy must still resolve a used tag. Without the record of a pulled tag, another
         # manager would record an image that it loaded under that tag earlier.
         is_kept = current is None and (recorded.digest in used or not recorded.digest)
         if recorded.node == node and current != recorded and not is_kept:
-            yield SetImageTag(name, current, replaces=recorded.digest)
+            remaining = current or forgotten(recorded, snapshot.level)
+            yield SetImageTag(name, remaining, replaces=recorded.digest)
 
 
 async def read_local_names(store: ImageStore) -> LocalNames:

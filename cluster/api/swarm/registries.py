@@ -14,10 +14,11 @@ from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.docker_json.container_spec import read_image
 from cluster.api.docker_json.fields import Fields, Json
 from cluster.api.docker_json.request_keys import AUTH_CONFIG, canonical
+from cluster.api.http.access import is_read_only
 from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
-from cluster.api.local_images.pinning import find_local
+from cluster.api.local_images.pinning import check_reserved, find_local
 from cluster.api.local_images.tags import read_local_names
 from cluster.images.image import (
     AccessDeniedError,
@@ -26,7 +27,8 @@ from cluster.images.image import (
     ImageNotFoundError,
     LoginRequiredError,
 )
-from cluster.images.reference import parse_reference, registry_domain
+from cluster.images.manifest import ManifestOrIndex
+from cluster.images.reference import Reference, is_same_tag, parse_reference, registry_domain
 from cluster.images.registry import Credentials, read_auth_untrusted
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
@@ -40,6 +42,7 @@ from cluster.model.errors import (
 from cluster.model.problems import REMEDIES
 from cluster.model.service import Platform
 from cluster.model.task import Reason
+from cluster.state.snapshot import Snapshot
 
 _AUTH_HEADER = "X-Registry-Auth"
 
@@ -49,6 +52,9 @@ routes = RouteTable()
 @routes.get("/distribution/{name:.+}/json")
 async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Handle `GET /distribution/{name}/json`: return an image's current digest and platforms.
+
+    If the registry denies a request without credentials, those of the service in the query
+    parameter `service` are tried, provided that it runs the same tag.
 
     Raises:
         NotFoundError: If the name is `host` or a directory, or the registry has no such image.
@@ -64,8 +70,8 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
         return _distribution_response({"digest": local.reference.digest}, local.platforms)
     try:
         if local is None:
-            async with store.registry.unless_silent(reference.domain):  # clients then send the tag
-                offer = await store.registry.describe(reference, registry_auth(request))
+            check_reserved(name, backend.snapshot())
+            offer = await _describe(backend, request, reference)
         else:
             offer = await store.disk.perform(store.resolve, local.reference)
     except ImageError as failure:
@@ -76,6 +82,31 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
         "size": offer.size_bytes,
     }
     return _distribution_response(descriptor, offer.platforms)
+
+
+async def _describe(
+    backend: StoreAndLocal, request: web.Request, name: Reference
+) -> ManifestOrIndex:
+    registry = backend.images.registry
+    auth = registry_auth(request)
+    try:
+        async with registry.unless_silent(name.domain):  # clients then send the tag
+            return await registry.describe(name, auth)
+    except (LoginRequiredError, AccessDeniedError):
+        stored = "" if auth else _stored_login(backend.snapshot(), request, name)
+        if not stored:
+            raise
+    async with registry.unless_silent(name.domain):
+        return await registry.describe(name, stored)
+
+
+def _stored_login(snapshot: Snapshot, request: web.Request, name: Reference) -> str:
+    """Return the credentials that the requested service has for a tag, or ""."""
+    wanted = None if is_read_only(request) else request.query.get("service")
+    for task in (it.spec.task for it in snapshot.services.values() if it.spec.name == wanted):
+        if is_same_tag(task.image, str(name)):
+            return task.registry_auth
+    return ""
 
 
 @routes.get("/distribution/{name:.+}/volumes")

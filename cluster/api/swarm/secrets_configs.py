@@ -38,6 +38,7 @@ from cluster.api.http.request import (
 from cluster.api.http.routes import RouteTable
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId, Meta, new_id
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.secret_config import FileKind, SecretOrConfig, check_template
 from cluster.model.service import Service
 from cluster.state.changes import DeleteFile, PutFile, RelabelFile
@@ -81,6 +82,8 @@ async def create(backend: ClusterStore, request: web.Request) -> web.Response:
         file = new_file(backend, kind, spec, snapshot)
         if file.name not in secrets_by_name(snapshot):  # a duplicate is rejected as a conflict
             check_new_secret(file, snapshot, backend.now())
+            if STACK_LABEL in file.labels:  # `secret create` may ask for a retired value
+                retired_secrets.check_content(snapshot, file)
         if query_flag(request, DRY_RUN):
             return [], json_response({})
         warnings = warnings_field(body, SECRET_CONFIG_SPEC, ignored_file_warnings(body))

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from cluster.api.admission import retired_secrets
 from cluster.api.admission.egress_checks import running_task_warnings
+from cluster.api.admission.moved_tags import check_moved_tag
 from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -21,6 +22,7 @@ from cluster.api.docker_json.fields import Json
 from cluster.api.http.lookup import find_service
 from cluster.api.http.request import check_version
 from cluster.api.local_images.grants import LoginResult, verify_login, with_grants
+from cluster.api.local_images.pinning import check_reserved
 from cluster.api.local_images.tags import LocalNames
 from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
 from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
@@ -54,6 +56,15 @@ class ServiceRequest:
     auth: str = ""
     peers: Sequence[str] = ()
     """The names of all services in the stack deployment that sent the request."""
+    is_edit: bool = False
+    """Whether a user edits the stored spec, as with `service update`, and so asks for each change.
+
+    Any other spec may come from a stack file, which can be outdated or name a tag that has moved.
+    """
+    is_image_requested: bool = False
+    """Whether the user asks for the spec's image, although the request is no edit."""
+    committed: Snapshot | None = None
+    """In a trial, the state before its first step."""
 
     @property
     def is_rollback(self) -> bool:
@@ -81,8 +92,18 @@ class ServiceRequest:
                 auth_from=subject.auth_from,
                 images=self.images,
             )
-        if self.peers:
-            retired_secrets.check_versions(snapshot, change.service)
+        if self.is_rollback:
+            return change
+        stored = snapshot.services.get(change.service.id)
+        image = change.service.spec.task.image
+        may_be_built = self.committed is not None and self.is_image_requested  # after this trial
+        if not may_be_built and (stored is None or stored.spec.task.image != image):
+            check_reserved(image, snapshot)
+        retired_secrets.check_versions(snapshot, change.service)
+        if not self.is_edit:
+            retired_secrets.check_switch(snapshot, change.service, self.committed or snapshot)
+        if not (self.is_edit or self.is_image_requested):
+            check_moved_tag(change.service, snapshot)
         return change
 
 

@@ -58,7 +58,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
 from cluster.model.problems import by_object
 from cluster.model.service import Service
-from cluster.model.stack.release import PEERS_HEADER
+from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.state.changes import DeleteService
 from cluster.state.local_images import has_grant
 
@@ -141,10 +141,15 @@ async def _admit(
     backend: StoreLocalAndRemote, request: web.Request, subject: Service | Update, body: Json
 ) -> web.Response:
     """Admit a request and commit it. A dry run returns the spec that would be stored instead."""
+    peers = request.headers.get(PEERS_HEADER, "").split()
+    # COMPAT(0.6): its client decides about images itself, and does not mark its edits.
+    is_old_client = request.headers.get("User-Agent") == "hivewire"
     asked = ServiceRequest(
         subject=subject,
         auth=registry_auth(request),
-        peers=request.headers.get(PEERS_HEADER, "").split(),
+        peers=peers,
+        is_edit=_is_edit(request) or (is_old_client and not peers),
+        is_image_requested=request.headers.get(NEW_IMAGE_HEADER) == "true" or is_old_client,
         images=await read_local_names(backend.images),
     )
     snapshot = await fresh_snapshot(backend)
@@ -163,6 +168,11 @@ async def _admit(
     if isinstance(subject, Update):
         return json_response({"Warnings": warnings or None})
     return json_response({"ID": service.id, "Warnings": warnings or None}, 201)
+
+
+def _is_edit(request: web.Request) -> bool:
+    """Return whether a request has a parameter that only Docker's `service update` sends."""
+    return "registryAuthFrom" in request.query or "rollback" in request.query
 
 
 async def _has_spare(backend: StoreAndLocal, service: Service) -> bool:

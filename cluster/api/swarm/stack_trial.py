@@ -68,7 +68,7 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
 
     The body has the name of the `Stack`, and its `Steps` in order. Each has an `Action` (`create`,
     `update`, `remove` or `unchanged`), a `Kind`, a `Name`, and the body of its request as `Spec`.
-    A service's step may have the `RegistryAuth` that its request would carry.
+    A service's step may have the `RegistryAuth` and the `NewImage` that its request would carry.
 
     The response has one result per step, with an `Error` if the step would be rejected. For an
     accepted service, it has the fields of a dry run: the `Spec` that would be stored, `Warnings`,
@@ -168,7 +168,15 @@ async def _try_service(
         forecast.commit([DeleteService(service.id)] if action == "remove" else [])
         return service.id, {}
     auth = step.text("RegistryAuth")
-    request = ServiceRequest(subject=subject, images=images, auth=auth, peers=peers)
+    request = ServiceRequest(
+        subject=subject,
+        images=images,
+        auth=auth,
+        peers=peers,
+        committed=before,
+        # COMPAT(0.6): its client sends no such field, and decides about images itself.
+        is_image_requested=step.raw().get("NewImage") is not False,
+    )
     change = request.change(snapshot, backend.now())
     spec = change.service.spec
     view = spec_view(spec)
@@ -179,8 +187,6 @@ async def _try_service(
     )
     if service is not None and view == spec_view(service.spec):
         return service.id, result  # the client will send no update
-    if service is not None:
-        retired_secrets.check_switch(service.spec, spec, snapshot, before)
     check_spec(spec, change.service.id, _without_updates(snapshot, before), backend.now())
     admission = await admit_service(backend, request, snapshot, is_dry_run=True)
     changes, result["Warnings"] = admission.decide(snapshot)

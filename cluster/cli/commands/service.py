@@ -174,7 +174,7 @@ def _with_pinned_image(
     headers = resolver.login_header(image) if options["with_registry_auth"] else {}
     if options["no_resolve_image"] or (is_update and not options["image"]):
         return spec, headers
-    found = resolver.look_up(daemon, image, headers)
+    found = resolver.look_up(daemon, image, headers, JsonObject(spec).text("Name"))
     if isinstance(found, selection.PinnedImage):
         return found.applied_to(JsonObject(spec)), headers
     if found is not None and found.is_tag:
@@ -314,7 +314,9 @@ def _post_update(
 ) -> None:
     version = str(item.number("Version.Index"))
     path = f"/services/{segment(item.text('ID'))}/update"
-    response = daemon.post(path, {"version": version, **query}, spec, headers=headers)
+    # As in Docker's client, `registryAuthFrom` tells an edit from the deployment of a stack file.
+    query = {"version": version, "registryAuthFrom": "spec", **query}
+    response = daemon.post(path, query, spec, headers=headers)
     for warning in response.texts("Warnings"):
         echo(warning, err=True)
 

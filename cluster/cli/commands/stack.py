@@ -106,8 +106,7 @@ def _file_options(function: _Function) -> _Function:
     "--resolve-image",
     type=click.Choice(["always", "changed", "never"]),
     help="When to query the registry to resolve image digests and supported platforms. Overrides "
-    "each `pull_policy`. By default, tags are followed, but a moved tag of a service with data "
-    "fails the deployment unless the service has a `pull_policy`.",
+    "each `pull_policy`. By default, tags are followed, but a service with data keeps its image.",
 )
 @_registry_auth_option
 @detach_options

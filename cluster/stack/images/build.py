@@ -16,13 +16,12 @@ from cluster.client.api import Client
 from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.compose.build import Build
-from cluster.compose.fields import IMAGE_LABEL
 from cluster.compose.project import Project
 from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems
 from cluster.images.reference import parse_reference
 from cluster.model.errors import InvalidArgumentError
-from cluster.model.label_names import STACK_LABEL
+from cluster.model.label_names import IMAGE_LABEL, STACK_LABEL
 from cluster.model.node import go_architecture
 from cluster.stack.images.builders import find_builder
 from cluster.stack.images.resolver import NODE_TIMEOUT_S, ImageUse, image_uses, stable_digest

@@ -59,22 +59,35 @@ def look_up_all(
     """
     logins: dict[str, Headers] = {}
     queries: dict[str, Headers] = {}
+    users: dict[str, list[ImageRequest]] = {}
     for request in requests:
         if has_login and not request.is_built:
             logins[request.image] = login_header(request.image)
         if request.query is not None and request.query not in known:
             queries[request.query] = logins.get(request.image, {})
-    answers = daemon.read_each(lambda image: look_up(daemon, image, queries[image]), queries)
+            users.setdefault(request.query, []).append(request)
+
+    def ask(image: str) -> Lookup:
+        # A service that is new to the image has no stored login with which its nodes could pull it.
+        is_deployed = all(it.deployed is not None for it in users[image])
+        return look_up(daemon, image, queries[image], users[image][0].source if is_deployed else "")
+
+    answers = daemon.read_each(ask, queries)
     return ImageFacts({**known, **dict(zip(queries, answers, strict=True))}, logins)
 
 
-def look_up(daemon: Client, image: str, login: Headers) -> Lookup:
-    """Ask a manager for the digest and the platforms of an uploaded image, or of a registry's."""
+def look_up(daemon: Client, image: str, login: Headers, service: str = "") -> Lookup:
+    """Ask a manager for the digest and the platforms of an uploaded image, or of a registry's.
+
+    Without a `login`, the manager may use the one that it has stored for `service`.
+    """
     if not is_container_image(image):
         return None
     try:
         reference = parse_reference(image)
-        response = daemon.get(f"/distribution/{image}/json", headers=login)
+        response = daemon.get(
+            f"/distribution/{image}/json", {"service": service} if service else None, headers=login
+        )
     except InvalidArgumentError:
         return None  # the manager rejects the spec
     except ApiError as error:

@@ -13,7 +13,8 @@ from http import HTTPStatus
 from cluster.client.json_object import JsonObject
 from cluster.client.specs import CONTAINER
 from cluster.compose.fields import Json
-from cluster.images.reference import is_image_id, parse_reference
+from cluster.compose.service import PullPolicy
+from cluster.images.reference import is_image_id, is_same_tag, parse_reference
 from cluster.model.container import is_container_image
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
@@ -109,13 +110,25 @@ class ImageRequest:
     """The image that may be kept: the last one that the service has had for this `image` key."""
     source: str
     """The service that runs `deployed`: this one, or one whose version a job must have."""
+    owner: str = ""
+    """The service in the file: this one, or the parent of a `pre_start` job."""
+    shared: PinnedImage | None = None
+    """The image that another service keeps for the tag. It replaces `deployed`, unless frozen."""
     query: str | None = None
     """The reference to look up, if any."""
     is_built: bool = False
     is_kept_by_policy: bool = False
     """Whether `pull_policy` keeps `deployed`, wherever the tag has moved."""
     is_undecided: bool = False
-    """Whether the service has data, and nothing says if it should follow its tag."""
+    """Whether a service of the tag has data, and nothing says that it should follow the tag."""
+    is_requested: bool = False
+    """Whether the managers must accept another digest, even for a tag that has data."""
+    policy: PullPolicy | None = None
+    """Its own `pull_policy`, unless `--resolve-image` overrides it."""
+    has_data: bool = False
+    is_one_off: bool = False
+    is_independent: bool = False
+    """Whether it is a one-off task that no service of its tag depends on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,10 +163,15 @@ def is_version_of(pinned: str, image: str) -> bool:
         return digest_of(pinned) == digest_of(image)
     if not is_tag(image):  # the manager replaces an image ID with a name
         return True
+    return is_same_tag(pinned, image)
+
+
+def tag_key(image: str) -> str:
+    """Return the same text for all spellings of a tag, such as `nginx` and `nginx:latest`."""
     try:
-        return parse_reference(pinned).tagged == parse_reference(image).tagged
+        return str(parse_reference(image)) if is_tag(image) else image
     except InvalidArgumentError:
-        return False
+        return image
 
 
 def choose_image(request: ImageRequest, facts: ImageFacts, frozen: frozenset[str]) -> ImageChoice:
@@ -164,9 +182,10 @@ def choose_image(request: ImageRequest, facts: ImageFacts, frozen: frozenset[str
         facts: The lookups, which must include that of the request.
         frozen: The completed services, which no result of a lookup may change and so run again.
     """
-    deployed = request.deployed
+    is_frozen = request.deployed is not None and request.source in frozen
+    kept = request.deployed if is_frozen else request.shared or request.deployed
     login = facts.logins.get(request.image, {})
-    unchanged = ImageChoice(request, deployed or PinnedImage(request.image), login)
+    unchanged = ImageChoice(request, kept or PinnedImage(request.image), login)
     if request.query is None:
         return unchanged
 
@@ -177,7 +196,6 @@ def choose_image(request: ImageRequest, facts: ImageFacts, frozen: frozenset[str
         uploaded = PinnedImage(request.query, found.platforms if found else None)
         return replace(unchanged, image=uploaded, failed_lookup=failure)
 
-    is_frozen = deployed is not None and request.source in frozen
     if found is None:
         is_ignored = is_frozen and failure is not None and failure.is_tag
         return unchanged if is_ignored else replace(unchanged, failed_lookup=failure)

@@ -20,7 +20,7 @@ from cluster.client.specs import CONTAINER, image_of
 from cluster.compose.plan import StackAction, StackChange, render
 from cluster.model.access import LOOSENED_WARNING
 from cluster.model.container import is_container_image
-from cluster.model.stack.release import PEERS_HEADER
+from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.stack.images.resolver import NODE_TIMEOUT_S, login_header
 from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.history import History
@@ -65,6 +65,7 @@ def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Rever
         live = history.state.specs[name]
         headers = login_header(image_of(spec)) if has_login else {}
         headers[PEERS_HEADER] = " ".join(old)
+        headers[NEW_IMAGE_HEADER] = "true"
         revert = Revert(name, history.services[name], spec, headers)
         if missing := ", ".join(_missing_files(daemon, revert)):
             raise CliError(_MISSING.format(name=name, missing=missing))
@@ -75,6 +76,8 @@ def plan_reverts(history: History, old: Specs, *, has_login: bool) -> list[Rever
             missing = f"image {image} (a private registry requires --with-registry-auth)"
             raise CliError(_MISSING.format(name=name, missing=missing))
         reasons = [*risks(live, spec), *_access_risks(dry_run)]
+        if dry_run.flag("HasData") and not reasons:  # such as that of its image's `VOLUME`
+            reasons.append("it has data, which older software may not read")
         reverts.append(replace(revert, risk="; ".join(reasons)))
     return reverts
 

@@ -40,14 +40,21 @@ def test_service_with_data_keeps_its_image_until_asked(docker: Docker, tmp_path:
     file = tmp_path / "compose.yaml"
     file.write_text(STACK)
     publish("first")
-    assert "`pull_policy: missing`" in hivewire("stack deploy tags")
+    assert "pull_policy" not in hivewire("stack deploy tags")
     publish("second")
-    assert "pull_policy: always" in hivewire("stack deploy tags", 1)
+    assert "nothing else would change" in hivewire("stack deploy tags", 1)
+    deploy = f"stack deploy --detach=true -c {file} tags"
+    assert "--resolve-image changed" in docker(*deploy.split(), code=1)
     hivewire("stack rm tags")
-    assert "pull_policy: missing" in hivewire("stack deploy tags", 1)
+    assert "was last used by" in docker(*deploy.split(), code=1)
 
-    file.write_text(f"{STACK}    pull_policy: missing\n")
-    hivewire("stack deploy tags")
+    assert "Kept the image of tags_db" in hivewire("stack deploy tags")
     assert version() == "first"
-    hivewire("stack deploy --resolve-image always tags")
+    docker(*deploy.split(), "--resolve-image=changed")
+    hivewire("stack deploy --resolve-image changed tags")  # waits for the update
+    assert version() == "first"
+    docker("service", "update", "--quiet", "--image", "moving-db", "tags_db")
     assert version() == "second"
+    publish("third")
+    hivewire("stack deploy --resolve-image always tags")
+    assert version() == "third"

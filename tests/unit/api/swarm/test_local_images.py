@@ -9,14 +9,15 @@ from typing import Any
 import pytest
 
 from cluster.api.admission.service_changes import update_change
-from cluster.api.local_images.tags import tag_changes
+from cluster.api.local_images.tags import publish_pull, tag_changes
 from cluster.api.server import serve
 from cluster.cli.provision import drain
 from cluster.client.api import Client
 from cluster.control.image_copies import decide
 from cluster.images.reference import parse_reference
 from cluster.model.ids import NodeId
-from cluster.model.local_image import ImageCopies, ImageTag
+from cluster.images.reference import parse_reference
+from cluster.model.local_image import RESERVED_TAGS_MAX, ImageCopies, ImageTag
 from cluster.model.node import NodeState, Role
 from cluster.model.service import Platform
 from cluster.state.changes import PutNode, SetImageCopies, SetImageTag, SetNodeState
@@ -97,6 +98,37 @@ async def test_stale_tag_does_not_return_after_the_name_was_pulled(
     assert list(tag_changes(backend.snapshot(), LOADER, {})) == []
     assert decide(backend.snapshot(), {}, ()) == []
     assert image_of(await deploy(api, "web:1")) == "web:1"
+
+
+@pytest.mark.parametrize("cause", ["image-removed", "manager-removed"])
+async def test_forgotten_tag_does_not_reach_a_registry(
+    api: Caller, backend: MemoryBackend, cause: str
+) -> None:
+    await backend.propose([SetImageTag(NAME, tag(OLD))])
+    before = backend.snapshot()
+    is_removed = cause == "image-removed"
+    changes = tag_changes(before, LOADER, {}) if is_removed else decide(before, {}, ())
+    await backend.propose(list(changes))
+    assert not [*tag_changes(backend.snapshot(), LOADER, {}), *decide(backend.snapshot(), {}, ())]
+    assert "has been removed" in await api.refused("GET", "/distribution/web:1/json", 409)
+    error = await api.refused("POST", "/services/create", 409, container(Image="web:1"))
+    assert "`hivewire image pull web:1`" in error
+
+    await publish_pull(backend, parse_reference(NAME))
+    assert image_of(await deploy(api, "web:1")) == "web:1"
+
+
+async def test_reserved_tag_is_loaded_again(api: Caller, backend: MemoryBackend) -> None:
+    await backend.propose([SetImageTag(NAME, ImageTag("", LOADER, is_reserved=True))])
+    await backend.propose(list(tag_changes(backend.snapshot(), LOADER, {NAME: tag(NEW)})))
+    assert image_of(await deploy(api, "web:1")) == f"web:1@{NEW}"
+
+
+@pytest.mark.usefixtures("api")
+async def test_reserved_tags_are_limited(backend: MemoryBackend) -> None:
+    reserved = ImageTag("", LOADER, is_reserved=True)
+    await backend.propose([SetImageTag(f"web:{n}", reserved) for n in range(RESERVED_TAGS_MAX + 1)])
+    assert decide(backend.snapshot(), {}, ()) == [SetImageTag("web:0", None, replaces="")]
 
 
 async def keep_image_on(backend: MemoryBackend, *nodes: NodeId) -> None:

@@ -1,6 +1,9 @@
-"""The target of `hivewire service rollback`, and its warnings."""
+"""The target of `hivewire service rollback`, its warnings and its refusals."""
 
 from __future__ import annotations
+
+import re
+import shlex
 
 import pytest
 
@@ -68,3 +71,38 @@ async def test_access_policy_with_another_caller_is_loosened(
     (service,) = shell.backend.snapshot().services.values()
     assert service.previous_spec
     assert bool(loosened(service.previous_spec, service.spec)) is is_loosened
+
+
+async def test_rollback_lifts_no_restriction(shell: Shell) -> None:
+    create = "service create -d --name db --network net host true"
+    await run(
+        shell, "network create net", create, "service update -d --label-add hivewire.allow=a db"
+    )
+    before = shell.backend.snapshot()
+    error = await shell.run("service", "rollback", "-d", "db", code=1)
+    assert "would lift a restriction: the access policy (hivewire.allow)" in error
+    shell.assert_unchanged(before)
+
+
+@pytest.mark.parametrize(
+    "rotation",
+    [
+        "secret update -d key -",
+        "service update -d --secret-rm key --secret-add source=new,target=key web",
+    ],
+)
+async def test_rollback_restores_no_retired_secret(shell: Shell, rotation: str) -> None:
+    def value() -> bytes:
+        snapshot = shell.backend.snapshot()
+        (service,) = snapshot.services.values()
+        return snapshot.files[service.spec.task.secrets[0].id].data
+
+    await run(shell, "secret create key -", "service create -d --name web --secret key host true")
+    await shell.run("secret", "create", "new", "-", stdin="y")
+    await shell.run(*rotation.split(), stdin="y")
+    error = await shell.run("service", "rollback", "-d", "web", code=1)
+    assert "would restore a retired value" in error
+    assert value() == b"y"
+    *_, command = re.findall("`hivewire (.*?)`", error)
+    await shell.run(*shlex.split(command), "-d")
+    assert value() == b"x"

@@ -66,12 +66,30 @@ async def test_failed_lookup_of_a_deployed_tag_fails_the_deployment(
     assert shop.image() != running
 
 
+async def test_stored_login_looks_up_the_tag_of_its_service(shop: Shop) -> None:
+    shop.is_private = True
+    log_in("first")
+    await shop.deploy("--with-registry-auth")
+    first = shop.image()
+    shop.version = "2"
+    await shop.deploy()
+    second = shop.image()
+    shop.version = "3"
+    await shop.shell.run("service", "update", "-d", "--image", IMAGE, "shop_web")
+    assert len({first, second, shop.image()}) == 3
+    error = await shop.shell.run(
+        "service", "update", "-d", "--image", f"{IMAGE}2", "shop_web", code=1
+    )
+    assert "--with-registry-auth" in error
+
+
 async def test_omitted_login_fails_the_deployment(shop: Shop) -> None:
     shop.is_private = True
     log_in("first")
     await shop.deploy("--with-registry-auth")
     running = shop.image()
     shop.version = "2"
+    shop.services["new"] = {"image": IMAGE}
     assert "--with-registry-auth" in await shop.refusal()
     await shop.deploy("--with-registry-auth")
     assert shop.image() != running

@@ -9,9 +9,10 @@ import pytest
 from cluster.client.api import Client
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import IMAGE_LABEL, Json
+from cluster.compose.fields import Json
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Location, YamlNode
+from cluster.model.label_names import IMAGE_LABEL
 from cluster.stack.images.requests import RequestReader, ResolveMode
 from cluster.stack.images.resolver import look_up
 from cluster.stack.images.selection import (

@@ -184,11 +184,10 @@ async def test_rotation_by_a_new_name_is_not_undone(
     assert shop.value() == "first"
 
 
-async def test_service_rollback_retires_no_value(shop: Shop) -> None:
+async def test_service_rollback_restores_no_retired_value(shop: Shop) -> None:
     write("key2", "second")
     await shop.deploy(name="key2", file="key2")
-    await shop.run("service rollback --detach shop_web")
-    await shop.deploy(name="key2", file="key2")
+    assert "retired value" in await shop.run("service rollback --detach shop_web", 1)
     assert shop.value() == "second"
 
 
