@@ -79,12 +79,6 @@ DIFFERENCES = (
         "otherwise.",
     ),
     Difference(
-        "A moved tag, with data and no `pull_policy`",
-        "Ignored",
-        "The deployment fails before its first change",
-        "It could be a release, or an unwanted upgrade of a database.",
-    ),
-    Difference(
         "The address of another service",
         "One per container",
         "One virtual IP",

@@ -12,7 +12,7 @@ Invariant: the managers never store another digest than the one in the request.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 from cluster.control.volumes.hidden_data import own_bindings
 from cluster.images.reference import is_same_tag
@@ -36,8 +36,13 @@ def has_data(service: Service, snapshot: Snapshot) -> bool:
     return keeps_image(service.spec, is_bound=bool(own_bindings(service, snapshot)))
 
 
-def check_moved_tag(service: Service, snapshot: Snapshot) -> None:
+def check_moved_tag(service: Service, snapshot: Snapshot, peers: Container[str]) -> None:
     """Check a new or updated service, whose request does not itself ask for another image.
+
+    Args:
+        service: The service with its new spec.
+        snapshot: The state before the request.
+        peers: The services whose own requests the same deployment has passed through a trial.
 
     Raises:
         FailedPreconditionError: If data would get another image. The harmless remedy is first.
@@ -55,7 +60,8 @@ def check_moved_tag(service: Service, snapshot: Snapshot) -> None:
     if is_edited or STACK_LABEL not in stored.spec.labels or not _is_moved(old, new):
         return
     # Docker's client sends one service at a time, so a migration must not get ahead of its data.
-    for holder in (stored, *_left_behind(stored, new, snapshot)):
+    others = (it for it in _left_behind(stored, new, snapshot) if it.spec.name not in peers)
+    for holder in (stored, *others):
         if has_data(holder, snapshot):
             tag = new.partition("@")[0]
             name = holder.spec.name

@@ -103,7 +103,7 @@ class ServiceRequest:
         if not self.is_edit:
             retired_secrets.check_switch(snapshot, change.service, self.committed or snapshot)
         if not (self.is_edit or self.is_image_requested):
-            check_moved_tag(change.service, snapshot)
+            check_moved_tag(change.service, snapshot, self.peers)
         return change
 
 

@@ -1,7 +1,6 @@
 services:
   prometheus:
     image: prom/prometheus:v2.53.5
-    pull_policy: missing # keep this image, even after its tag has moved
     # No port is published, because Prometheus has no authentication by default.
     # The image's default user, nobody, cannot open the API socket.
     user: root

@@ -20,7 +20,6 @@ x-restic: &restic
 services:
   db:
     image: postgres:15
-    pull_policy: missing # keep this image, even after its tag has moved
     environment:
       POSTGRES_PASSWORD_FILE: /run/secrets/db_password
     secrets: [db_password]

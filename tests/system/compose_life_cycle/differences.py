@@ -121,9 +121,6 @@ DELIBERATE: Mapping[str, Sequence[Rule]] = {
         Rule("crash", "starts again", "no", "yes", _has_swarms_policy)
     ],
     "A moved tag, without data": [Rule("edit", "starts again", "no", "yes", _follows_its_tag)],
-    "A moved tag, with data and no `pull_policy`": [
-        Rule("edit", "succeeds", "yes", "no", service="undecided")
-    ],
     "The address of another service": [
         Rule("up", "address of *", "<address of *>", "<other address>", service="names/client")
     ],

@@ -95,7 +95,11 @@ async def test_loosening_is_reported_and_never_automatic(
     await api.post("/services/create", looser, 201)
     await update(api, publishing(OFFICE))
     assert "now denied" in str(_rollback_problem(backend.snapshot(), stored(backend)))
-    (warning,) = (await update(api, looser, rollback="previous"))["Warnings"]
+    version = str(stored(backend).meta.version)
+    path = "/services/web/update"
+    error = await api.refused("POST", path, 400, looser, version=version, rollback="previous")
+    assert "would lift a restriction" in error
+    (warning,) = (await update(api, looser))["Warnings"]
     assert "allows connections that the previous spec denied" in warning
     assert _rollback_problem(backend.snapshot(), stored(backend)) is None
 

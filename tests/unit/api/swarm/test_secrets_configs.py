@@ -10,7 +10,6 @@ import pytest
 from cluster.api.docker_json.service_spec import read_service_spec
 from cluster.model.label_names import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.secret_config import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
-from cluster.model.stack.release import PEERS_HEADER
 from cluster.state.changes import PutService
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import SERIAL_JOB, Caller, call_with, container, filters, update
@@ -158,13 +157,21 @@ async def test_rotation_and_rollback_update_all_services(api: Caller) -> None:
     await api.delete("/secrets/key@1", 204)
 
 
-async def test_earlier_version_is_kept_while_a_service_uses_it(api: Caller) -> None:
+async def roll_back_automatically(backend: MemoryBackend) -> None:
+    """Give the only service its previous spec, as the leader does after a failed update."""
+    (service,) = backend.snapshot().services.values()
+    assert service.previous_spec
+    restored = replace(service, spec=service.previous_spec, previous_spec=None)
+    await backend.commit([PutService(restored, expect=service.meta.version)])
+
+
+async def test_earlier_version_is_kept_while_a_service_uses_it(
+    api: Caller, backend: MemoryBackend
+) -> None:
     first = await create(api, "secret", "key")
     await api.post("/services/create", container(Secrets=[reference("Secret", first, "key")]), 201)
     await api.post("/hivewire/secrets/key/replace", {"Data": "Mg=="})
-    service = await api.get("/services/web")
-    version = str(service["Version"]["Index"])
-    await api.post("/services/web/update", service["Spec"], version=version, rollback="previous")
+    await roll_back_automatically(backend)
     assert await in_use(api, "web") == first
     third = await api.post("/hivewire/secrets/key/replace", {"Data": "Mw=="})
     assert await in_use(api, "web") == third["ID"]
@@ -263,10 +270,10 @@ async def test_service_update_leaves_its_secret_unchanged(api: Caller) -> None:
 
 
 async def deploy(api: Caller, *secrets: object) -> tuple[int, str]:
-    """Update the secrets of `web` as a stack deployment does, and return the response."""
+    """Update the secrets of `web` as Docker's stack deployment does, and return the response."""
     path = f"/services/web/update?version={(await api.get('/services/web'))['Version']['Index']}"
     body = container(Secrets=secrets)
-    status, answer = await call_with(api, "POST", path, {PEERS_HEADER: "web"}, body)
+    status, answer = await call_with(api, "POST", path, {}, body)
     return status, str(answer)
 
 
@@ -278,12 +285,14 @@ async def test_deployment_is_rejected_if_a_new_secret_was_removed(api: Caller) -
     assert "secret not found: gone" in text
 
 
-async def test_deployment_may_keep_an_earlier_version_that_the_service_has(api: Caller) -> None:
+async def test_deployment_may_keep_an_earlier_version_that_the_service_has(
+    api: Caller, backend: MemoryBackend
+) -> None:
     first = reference("Secret", await create(api, "secret", "key"), "key")
     await api.post("/services/create", container(Secrets=[first]), 201)
     await api.post("/hivewire/secrets/key/replace", {"Data": "Mg=="})
     assert "updated by another client" in (await deploy(api, first))[1]
-    await update(api, container(), rollback="previous")
+    await roll_back_automatically(backend)
     assert (await deploy(api, first))[0] == 200
 
 
