@@ -56,31 +56,44 @@ with `file`. A change of the result causes a rolling update.
 
 ## Moved tags
 
-`hivewire stack deploy` looks up each tag, and pins its service to the digest. If the tag has moved
-since the last deployment, the first matching row applies:
+`hivewire stack deploy` looks up each tag, and pins the services that name it to one digest. If the
+tag has moved since the last deployment, the first matching row applies:
 
 | Case | The service |
 |---|---|
 | The stack builds the image, or `image` has changed | Gets the new image |
-| It is a completed one-off task without `pull_policy: always` | Keeps its image |
+| It is a completed one-off task without `pull_policy: always`, and no migration | Keeps its image |
 | `--resolve-image always` is given | Gets the new image |
 | `--resolve-image changed` or `never` is given | Keeps its image |
-| `pull_policy: always` | Gets the new image |
-| `pull_policy: missing` | Keeps its image. The tag is not looked up. |
-| It has data of its own | Fails the deployment before the first change |
+| The tag has `pull_policy: always` | Gets the new image |
+| The tag has `pull_policy: missing` | Keeps its image. The tag is not looked up. |
+| It has data of its own | Keeps its image. The summary names the command that upgrades it. |
 | Any other service | Gets the new image |
+
+The deployment fails before its first change in three cases. `--resolve-image changed` then deploys
+with the images that run.
+
+| Case | Reason |
+|---|---|
+| The policies of a tag disagree | Its services would run two versions. |
+| Data keeps a tag without a policy, and a service without data names it too | The tag may be a release, which would reach only some services. |
+| Data keeps a tag without a policy, and nothing else changes | The deployment would succeed without releasing anything. |
 
 - A service has data of its own if it is [bound to a node](../guides/volumes.md), is not global, and
   does not share its volumes.
-- A `pre_start` step has the policy of its service. A [migration](../guides/migrations.md) without a
-  policy has that of a service which waits for it and has the same `image`.
+- One service's policy applies to all that name its tag, and to its `pre_start` steps. But `always`
+  on a service without data does not upgrade a server with data.
+- A [migration](../guides/migrations.md) is a one-off task that others wait for, or that a service
+  with the same tag depends on.
 - The table also applies after `stack rm`, as long as the service's volumes are bound, unless the
   service was removed before the last node was upgraded to 0.6.
 - A bound service that was deployed without a digest counts as if its tag had moved. Until it gets a
   digest, it runs the image that its node has stored under the tag. That changes if the tag is
   pulled or loaded on that node, if the image is pruned, or if the volume moves.
-- `docker stack deploy` rejects `pull_policy`, and follows every tag unless you pass
-  `--resolve-image changed`.
+- `docker stack deploy` looks up every tag, and the managers refuse the new digest if a service of
+  that tag has data. Pass `--resolve-image changed` to keep the images. That client rejects
+  `pull_policy`, so to follow a tag, add `com.docker.stack.pull-policy: always` to the
+  `deploy.labels` of its services. Both clients accept this label.
 
 ## Differences from docker compose
 
