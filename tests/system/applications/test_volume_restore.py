@@ -77,3 +77,15 @@ def test_export_fails_if_its_node_is_killed(cluster: Layout) -> None:
             _, errors = client.communicate()
     assert client.returncode == 1
     assert b"The file is unusable" in errors
+
+
+def test_export_from_another_node_names_the_file_that_changed(cluster: Layout) -> None:
+    wait_until("a restore succeeds", lambda: restore(cluster, "busy"))
+    rows = data_directory(cluster.data_root(cluster.node("w1")), "busy") / "rows"
+    with start(cluster, "export busy") as client:
+        assert client.stdout
+        assert client.stdout.read(1)
+        rows.write_bytes(ROWS.upper())
+        _, errors = client.communicate()
+    assert client.returncode == 1
+    assert b"changed during the export, such as '/rows'" in errors
