@@ -347,7 +347,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             "hivewire.drain-timeout",
             DURATION,
             "Limits how long a task may keep running on a drained node while it waits to be "
-            "replaced.",
+            "replaced. Only `0s` also stops the service's last serving replica.",
         ),
     ] = 300.0
     stop_delay_s: Annotated[
