@@ -357,7 +357,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             DURATION,
             "Sets the time between a task's removal from load balancing and its stop signal. Use "
             "it with proxies that connect to task addresses directly.",
-            default="2s, or less once the task has no open connection",
+            default="2s, or less once the task has no open connection; 20s behind Traefik",
         ),
     ] = None
     schedule: Annotated[

@@ -20,7 +20,6 @@ from cluster.api.admission.service_warnings import (
     capability_warnings,
     socket_warnings,
     socketcall_warnings,
-    traefik_warnings,
     trust_warnings,
 )
 from cluster.api.admission.tls_checks import admission_warnings
@@ -177,7 +176,6 @@ def spec_warnings(
         *trust_warnings(spec.task),
         *update_order_warnings(spec),
         *socketcall_warnings(spec),
-        *traefik_warnings(spec),
         *access_warnings(spec, snapshot),
         *shared_volume_warnings(spec),
         *split_volume_warnings(spec, snapshot),

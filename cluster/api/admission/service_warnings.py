@@ -1,7 +1,7 @@
 """Warns about service settings that are accepted, but may not work as the user expects (pure).
 
-The warnings cover settings that some nodes cannot apply, ways around an access policy, Traefik
-labels that cause lost requests, and tasks that expect the Docker socket but cannot use it.
+The warnings cover settings that some nodes cannot apply, ways around an access policy, and tasks
+that expect the Docker socket but cannot use it.
 
 On a node that cannot apply a setting, the task still runs, but without the setting. Docker does the
 same with a memory limit when the kernel does not support memory limits.
@@ -27,10 +27,9 @@ from cluster.model.labels import (
     ALLOW_LABEL,
     ANTI_SPOOFING_LABEL,
     SOCKETCALL_LABEL,
-    STOP_DELAY_LABEL,
 )
 from cluster.model.node import Feature, Node, NodeState, node_name, port_conflicts
-from cluster.model.service import EndpointMode, PublishMode, Resources, ServiceSpec, TaskSpec
+from cluster.model.service import PublishMode, Resources, ServiceSpec, TaskSpec
 from cluster.runtime.capabilities import (
     ALL,
     NET_ADMIN,
@@ -44,11 +43,6 @@ from cluster.state.snapshot import Snapshot
 NODES_SHOWN_MAX = 5
 
 _CAN_CHANGE_RULES = frozenset({"CAP_NET_ADMIN", "ALL"})
-
-_TRUE = ("1", "t", "true")
-"""The values that Go's `strconv.ParseBool` parses as true, in lowercase."""
-_VIP_LABELS = ("traefik.swarm.lbswarm", "traefik.docker.lbswarm")
-"""Labels that make Traefik use the service's VIP: the current name, and the name in Traefik 2."""
 
 _PARENTS = frozenset(map(dirname, ENGINE_SOCKETS))
 
@@ -212,21 +206,6 @@ def socketcall_warnings(spec: ServiceSpec) -> list[str]:
         "kernel's crypto API (AF_ALG): use it only for trusted 32-bit programs"
     )
     return [warning] if spec.settings.allows_socketcall else []
-
-
-def traefik_warnings(spec: ServiceSpec) -> list[str]:
-    """Return a warning if Traefik would keep sending requests to tasks that have stopped."""
-    enabled = {key.lower() for key, value in spec.labels.items() if value.lower() in _TRUE}
-    has_vip = spec.endpoint_mode is EndpointMode.VIP
-    uses_vip = has_vip and not enabled.isdisjoint(_VIP_LABELS)
-    if "traefik.enable" not in enabled or uses_vip or spec.settings.stop_delay_s:
-        return []
-    first_choice = f"{_VIP_LABELS[0]}=true, or " if has_vip else ""
-    warning = (
-        "Traefik refreshes task addresses only every 15 s, so updates and drains lose requests. "
-        f"Set the service label {first_choice}{STOP_DELAY_LABEL}=20s"
-    )
-    return [warning]
 
 
 def trust_warnings(task: TaskSpec) -> list[str]:

@@ -56,8 +56,8 @@ def test_update_completes_in_a_full_subnet(lab: AnyLab) -> None:
 @lab_scenario(managers=1, workers=0)
 def test_stop_delay_keeps_the_old_task_until_its_service_is_removed(lab: AnyLab) -> None:
     m1 = lab["m1"]
-    options = "--constraint node.hostname==m1 --update-order start-first -l traefik.enable=true"
-    assert "traefik.swarm.lbswarm" in m1.docker(f"{CREATE} --name app {options} nginx")
+    options = "--constraint node.hostname==m1 --update-order start-first"
+    m1.docker(f"{CREATE} --name app {options} nginx")
     m1.wait_running("app", 1)
     m1.docker(f"{UPDATE} --force --update-monitor 5s --label-add hivewire.stop-delay=1h app")
     wait_for_update(m1, "app", "completed")

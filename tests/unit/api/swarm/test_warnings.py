@@ -1,4 +1,4 @@
-"""Users are warned about occupied ports, missing node features and risky Traefik labels."""
+"""Users are warned about occupied ports and missing node features."""
 
 from __future__ import annotations
 
@@ -27,7 +27,6 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import tasks_of
 from dataplane.access import Access
 from tests.fakes.backend import MemoryBackend, make_node
-from tests.unit.api.caller import Caller, service_spec
 
 SSH = ListeningPort("tcp", 22, "sshd")
 NODES = {
@@ -140,29 +139,6 @@ def test_missing_feature_is_not_reported_for_a_down_node(state: NodeState) -> No
     node = replace(node, state=state, description=replace(node.description, features=frozenset()))
     warnings = warnings_for(ServiceSpec("web", TaskSpec("nginx")), Snapshot(nodes={node.id: node}))
     assert bool(warnings) is (state is NodeState.READY)
-
-
-TRAEFIK = {"traefik.enable": "True"}
-USES_VIP = {"traefik.swarm.lbswarm": "1"}
-STOP_DELAY = "hivewire.stop-delay=20s"
-
-
-@pytest.mark.parametrize(
-    ("labels", "mode", "advice"),
-    [
-        (TRAEFIK, "vip", [f"traefik.swarm.lbswarm=true, or {STOP_DELAY}"]),
-        (TRAEFIK | USES_VIP, "vip", []),
-        (TRAEFIK | USES_VIP, "dnsrr", [STOP_DELAY]),
-        (TRAEFIK | {"hivewire.stop-delay": "20s"}, "vip", []),
-        ({"traefik.enable": "false"}, "vip", []),
-    ],
-)
-async def test_traefik_backend_gets_a_warning_unless_updates_lose_no_requests(
-    api: Caller, labels: dict[str, str], mode: str, advice: list[str]
-) -> None:
-    spec = service_spec(Labels=labels, EndpointSpec={"Mode": mode})
-    warnings: list[str] = (await api.post("/services/create", spec, 201))["Warnings"] or []
-    assert [it.partition("Set the service label ")[2] for it in warnings] == advice
 
 
 @pytest.mark.parametrize("https", [None, Https(("a.test",), 80)])

@@ -16,17 +16,27 @@ async def create(shell: Shell, options: str, code: int = 0) -> str:
 
 
 @pytest.mark.parametrize(
-    ("options", "warns"),
+    ("options", "delay_s"),
     [
-        ("", True),
-        ("-l traefik.swarm.lbswarm=false", True),
-        ("-l traefik.swarm.lbswarm=true --endpoint-mode dnsrr", True),
-        ("-l traefik.swarm.lbswarm=true", False),
-        (f"-l {STOP_DELAY_LABEL}=20s", False),
+        ("--replicas 2", 20),
+        ("--mode global", 20),
+        ("--update-order start-first", 20),
+        ("--update-order start-first -l hivewire.at-most-one=true", None),
+        ("", None),
+        ("--replicas 2 -l traefik.enable=false", None),
+        ("--replicas 2 -l traefik.swarm.lbswarm=false", 20),
+        ("--replicas 2 -l traefik.swarm.lbswarm=true --endpoint-mode dnsrr", 20),
+        ("--replicas 2 -l traefik.swarm.lbswarm=true", None),
+        ("--replicas 2 -l traefik.docker.lbswarm=1", None),
+        (f"--replicas 2 -l {STOP_DELAY_LABEL}=0s", 0),
     ],
 )
-async def test_traefik_without_vip_or_delay_warns(shell: Shell, options: str, warns: bool) -> None:
-    assert ("lose requests" in await create(shell, f"-l traefik.enable=true {options}")) is warns
+async def test_old_task_outlasts_traefiks_refresh_if_another_one_serves(
+    shell: Shell, options: str, delay_s: float | None
+) -> None:
+    await create(shell, f"-l traefik.enable=True {options}")
+    (service,) = shell.backend.snapshot().services.values()
+    assert service.spec.settings.stop_delay_s == delay_s
 
 
 @pytest.mark.parametrize("label", ["hivewire.drain-timeout", STOP_DELAY_LABEL])
