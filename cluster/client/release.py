@@ -62,6 +62,8 @@ class Release:
     commit: str
     config: JsonObject
     """The config that stores the release."""
+    variables: Sequence[str] = ()
+    """The names of the variables that had a value in its Compose files."""
 
     @property
     def is_complete(self) -> bool:

@@ -105,5 +105,6 @@ def _release(config: JsonObject) -> Release | None:
             content.text("User"),
             content.text("Commit"),
             config,
+            content.texts("Variables"),
         )
     return None

@@ -12,6 +12,7 @@ from typing import cast
 from cluster.compose.tree import Location, Problem, Problems, YamlNode
 
 _NAME = re.compile(r"[_a-zA-Z][_a-zA-Z0-9]*")
+_REFERENCE = re.compile(rf"\$\{{?({_NAME.pattern})")
 _BRACED = re.compile(r"([_a-zA-Z][_a-zA-Z0-9]*)(?:(:?)([-?+])(.*))?", re.DOTALL)
 _BRACE = re.compile(r"\{.?|[}\n]")
 """Compose does not count a brace that directly follows an opening one."""
@@ -26,8 +27,8 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
     Args:
         tree: The parsed file.
         variables: Variable values by name.
-        problems: Receives interpolation errors, whose values are left unchanged, and a warning for
-            each variable that is not set.
+        problems: Receives interpolation errors, whose values are left unchanged, the `references`,
+            and a warning for each variable that is not set.
     """
     value = tree.value
     if isinstance(value, dict):
@@ -43,7 +44,10 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
         value = substitute(value, variables, unset)
     except ValueError as error:
         problems.add(tree.problem(str(error)))
+    referenced = _REFERENCE.findall(str(tree.value))
+    problems.references |= {name: True for name in referenced if variables.get(name)}
     for name in unset:
+        problems.references[name] = False
         message = f"variable {name} is not set, so it is empty: set it, or write $$ for a literal $"
         problems.warnings.append(Problem(Location(tree.location.file, 0), "", message))
     return tree.with_value(value)

@@ -54,6 +54,8 @@ class Project:
     """For each secret of an included project, the variables of that project."""
     warnings: tuple[Problem, ...] = ()
     """The references to variables that are not set."""
+    references: Mapping[str, bool] = field(default_factory=dict[str, bool])
+    """See `Problems.references`."""
     uses_name: bool = False
     """Whether a Compose file, or a file with its variables, refers to `COMPOSE_PROJECT_NAME`."""
 
@@ -109,6 +111,7 @@ def load(
         directory=directory,
         secret_variables=loader.secret_variables,
         warnings=tuple(problems.warnings),
+        references=problems.references,
         uses_name=loader.uses_name,
         **found,
     )

@@ -59,6 +59,8 @@ class Problems:
     found: list[Problem] = field(default_factory=list[Problem])
     warnings: list[Problem] = field(default_factory=list[Problem])
     """Likely mistakes, which do not prevent a deployment."""
+    references: dict[str, bool] = field(default_factory=dict[str, bool])
+    """The variables that have a value (True), or that lack both a value and a default (False)."""
 
     @contextmanager
     def collect(self) -> Generator[None]:

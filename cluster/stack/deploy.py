@@ -39,7 +39,7 @@ from cluster.stack.plan import Plan, try_decision
 from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.checkout import confirm_commit, read_commit
 from cluster.stack.releases.history import History
-from cluster.stack.releases.recording import Record, check_history, recording
+from cluster.stack.releases.recording import Record, check_history, check_variables, recording
 from cluster.stack.removal.volumes import record_external
 from cluster.stack.report import StackMessages, compose_errors
 from cluster.terminal.output import echo
@@ -67,6 +67,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
         observed = observe(daemon, inputs)
         plan = _decide_and_try(daemon, inputs, observed, messages)
         history = History(daemon, stack.name)
+        check_variables(history, project)
         check_history(history, plan, start)
         if options.is_dry_run:
             _print_dry_run(plan, builds)

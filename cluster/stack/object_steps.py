@@ -10,7 +10,7 @@ from typing import cast
 from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError
 from cluster.client.json_object import JsonObject
-from cluster.compose.fields import SOURCE_LABEL, Json
+from cluster.compose.fields import SOURCE_LABEL, Json, file_content
 from cluster.compose.plan import StackAction, StackChange
 from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, MissingSecret, Stack
@@ -120,6 +120,10 @@ class ObjectPlanner:
             return self._draft_labels(kind, found, request)
         if found.fields("Spec.Labels").get(STACK_LABEL) != self._stack.name:
             reason = "exists outside this stack with other content: add `external: true`"
+            self._report.reject(kind, name, reason)
+        elif kind == "secret" and request["Data"] == file_content(b"")["Data"]:
+            # The program that writes the file may have failed, and a retired value cannot return.
+            reason = "is empty, but has a deployed value: to give that up, give it another `name`"
             self._report.reject(kind, name, reason)
         self._replaced.add((kind, name))
         others = tuple(f"also updates service {it}" for it in compared.texts("Names"))

@@ -91,6 +91,7 @@ class History:
         commit: str,
         *,
         is_rolled_back: bool,
+        variables: Sequence[str] = (),
         start: int = UNKNOWN_START,
         depends_on: DependsOn | None = None,
     ) -> int:
@@ -99,7 +100,7 @@ class History:
         For the last two arguments, see `save`.
         """
         specs = self.state.specs
-        content = {"Images": images, "User": user, "Commit": commit}
+        content = {"Images": images, "User": user, "Commit": commit, "Variables": variables}
         data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
         keeps = config_ids(*specs.values()) | {digest_of(image_of(it)) for it in specs.values()}
         labels = {STACK_LABEL: self.stack, RELEASE_KEEPS_LABEL: " ".join(sorted(keeps)).strip()}

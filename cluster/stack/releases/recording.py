@@ -11,6 +11,7 @@ from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.client.release import Result
 from cluster.client.specs import CONTAINER, image_of
+from cluster.compose.project import Project
 from cluster.model.syntax.text import short_image
 from cluster.stack.inputs import Inputs
 from cluster.stack.plan import Plan
@@ -61,6 +62,23 @@ def check_history(history: History, plan: Plan, start: int) -> None:
                 f"failed to deploy {name}: {short_image(image)} was rolled back. "
                 f"{remedy.format(tag=tag, running=running, image=image)}\nNothing was changed."
             )
+
+
+def check_variables(history: History, project: Project) -> None:
+    """Check that no variable is empty by omission, as after a deployment without its `.env` file.
+
+    Raises:
+        CliError: If a variable had a value in the last release, and has neither one nor a default.
+    """
+    if not history.releases:
+        return
+    last = history.releases[-1]
+    if lost := [it for it in last.variables if project.references.get(it) is False]:
+        raise CliError(
+            f"failed to deploy {history.stack}: release {last.number} had a value for "
+            f"{', '.join(lost)}, which is not set. Set it, or write `${{{lost[0]}:-}}` in the "
+            "Compose file if it may be empty.\nNothing was changed."
+        )
 
 
 @dataclass(slots=True)
@@ -129,6 +147,7 @@ def _record(
             _user(),
             inputs.commit,
             is_rolled_back=is_rolled_back,
+            variables=sorted(name for name, is_set in inputs.project.references.items() if is_set),
             start=start,
             depends_on=depends_on,
         )

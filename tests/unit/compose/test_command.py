@@ -367,7 +367,8 @@ async def test_empty_entrypoint_clears_that_of_the_image(
 async def test_empty_file_reaches_the_task_empty(shell: Shell, here: Path, kind: str) -> None:
     service = f"services: {{a: {{image: host, command: a, {kind}s: [key]}}}}"
     (here / "compose.yaml").write_text(f"{service}\n{kind}s: {{key: {{file: ./key}}}}")
-    for text in ("", "{{ a }}", "", ""):
+    emptied = ("",) if kind == "config" else ()  # a secret's value is not given up like that
+    for text in ("", "", "{{ a }}", *emptied):
         (here / "key").write_text(text)
         output = await shell.run("stack", "deploy", "--detach")
         assert ("secret myshop_key is empty" in output) is (kind == "secret" and not text)

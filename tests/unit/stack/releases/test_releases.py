@@ -486,3 +486,22 @@ async def test_rollback_needs_its_image_and_no_build_refuses_the_broken_one(
 
     await shop.run("image prune --all --force")
     assert f"missing image {images[0]}" in await shop.run("stack rollback shop 1", 1)
+
+
+@pytest.mark.parametrize("reference", ["$DB_KEY", "db://${DB_KEY}@db"])
+async def test_variable_of_the_last_release_is_not_emptied_by_omission(
+    shop: Shop, reference: str
+) -> None:
+    write(".env", "DB_KEY=secret\nOTHER=unused\n")
+    web = app(1, environment={"KEY": reference, "OPTIONAL": "$NEVER_SET"})
+    await shop.deploy(web=web)
+    write(".env", "")
+    before = shop.shell.backend.snapshot()
+    for options in ("--dry-run", "--detach"):
+        error = await shop.deploy(options, 1, web=web)
+        assert "release 1 had a value for DB_KEY, which is not set" in error
+    shop.shell.assert_unchanged(before)
+
+    assert "`${DB_KEY:-}`" in error
+    await shop.deploy(web=app(1, environment={"KEY": "${DB_KEY:-}", "B": "$OTHER"}))
+    await shop.deploy(web=web)

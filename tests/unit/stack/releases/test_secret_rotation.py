@@ -306,10 +306,12 @@ async def test_config_does_not_share_retired_values_with_a_secret_of_its_name(sh
     assert not any(it.retired for it in files if it.kind is FileKind.CONFIG)
 
 
-async def test_secret_can_become_empty_again(shop: Shop) -> None:
-    for value in ("", "second", ""):
+async def test_secret_becomes_empty_only_under_another_name(shop: Shop) -> None:
+    write("key", "")
+    assert "is empty, but has a deployed value" in await shop.refusal()
+    for name, value in (("a", ""), ("a", ""), ("a", "second"), ("b", "")):
         write("key", value)
-        await shop.deploy()
+        await shop.deploy(name=name)
     assert shop.value() == EMPTY_TEMPLATE.decode()
 
 
