@@ -15,7 +15,7 @@ Invariants:
 - A directory without an entry is also a volume. It was put there by a user, for example when
   migrating from Docker or restoring a backup.
 - The anonymous volumes that were created for a task are deleted with it, unless they are marked as
-  kept. No other volume is ever deleted automatically.
+  kept, or another task has mounted them by name. No other volume is deleted automatically.
 - A named volume that a task has mounted is not created again if its directory disappears, and a
   slot does not mount a volume that was moved away from it. `create` overrides both.
 - If the JSON file is damaged or lost, the options of all volumes are unknown. Such a volume is only
@@ -387,7 +387,7 @@ class Catalog:
         if self._are_hidden and not self._is_damaged:  # `save` would omit the hidden volumes
             self._write(read_json(self._path, _File).volumes)
             return [use.volume for use in idle]
-        own = {use.volume for use in idle if use.is_own and not use.is_kept}
+        own = {use.volume for use in idle if use.is_own and not use.is_kept} - self._expected
         if any(map(self._view().impostor, (use.volume for use in uses))):
             own.clear()  # they may be needed to recover the damaged volume
         self._move_to_trash(sorted(own & self._volumes.keys()))

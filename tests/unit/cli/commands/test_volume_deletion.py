@@ -47,6 +47,17 @@ async def test_prune_outside_a_cluster_deletes_only_disposable_volumes(
     store.close()
 
 
+def test_anonymous_volume_outlives_its_task_once_another_has_mounted_it_by_name(
+    tmp_path: Path,
+) -> None:
+    catalog = Catalog(tmp_path, lambda: 1.0)
+    name = catalog.attach("creator", [VolumeRequest("/data")])["/data"].name
+    catalog.attach("db", [VolumeRequest("/data", name)])
+    for task in ("db", "creator"):
+        catalog.release(task)
+    assert catalog.data(name).is_dir()
+
+
 @pytest.mark.parametrize("declared", [{}, {STACK_LABEL: "new"}], ids=["external", "same name"])
 def test_volume_that_another_stack_uses_leaves_its_stack(
     tmp_path: Path, declared: dict[str, str]
