@@ -40,11 +40,8 @@ def check_tls_node_remains(before: Snapshot, after: Snapshot) -> None:
 
 
 def node_removal_warnings(snapshot: Snapshot) -> list[str]:
-    """Return advice on rotating the TLS keys that a removed node may have held at any time."""
-    sites = terminated_sites(snapshot)
-    advice = manual_key_warnings(sites)
-    if any(site.is_automatic for site in sites):
-        advice.append("run `hivewire swarm rotate-tls-keys` to replace the ACME keys")
+    """Name the TLS keys that a removed node may have held, and that the cluster cannot replace."""
+    advice = manual_key_warnings(terminated_sites(snapshot))
     return [f"if the node is untrusted and has ever held TLS keys, {text}" for text in advice]
 
 
@@ -60,15 +57,26 @@ def admission_warnings(specs: Iterable[ServiceSpec], snapshot: Snapshot) -> list
                 f"through a node that does not terminate TLS ({forwarding}): direct them to the "
                 "other nodes"
             )
-        is_published = any(
-            (port.protocol, port.target_port) == ("tcp", https.port) for port in spec.ports
-        )
-        if is_published and (https.sources or https.client_ca):
-            warnings.append(
-                f"service {spec.name} also publishes its port {https.port}, where "
-                f"{LABEL}.client-ca and {LABEL}.from do not apply"
-            )
+        warnings += bypass_messages(spec)
     return warnings
+
+
+def bypass_messages(spec: ServiceSpec) -> list[str]:
+    """Name each unrestricted published port that leads past the client checks of the proxy.
+
+    A request must not add one. Only the stored specs of earlier releases have them.
+    """
+    https = spec.https
+    if https is None or not (https.sources or https.client_ca):
+        return []
+    return [
+        f"service {spec.name} also publishes its port {https.port}, where {LABEL}.client-ca and "
+        f"{LABEL}.from do not apply: unpublish it and set {LABEL}.port={https.port}, or list its "
+        f"clients in the label hivewire.port.{port.published_port or 'PORT'}.from"
+        for port in spec.ports
+        if (port.protocol, port.target_port) == ("tcp", https.port)
+        and not port.access.is_restricted
+    ]
 
 
 def manual_key_warnings(sites: list[Https]) -> list[str]:

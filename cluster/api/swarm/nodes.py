@@ -11,7 +11,6 @@ from cluster.aio.fault_barrier import FaultBarrier
 from cluster.api.admission.tls_checks import (
     admission_warnings,
     check_tls_node_remains,
-    node_removal_warnings,
 )
 from cluster.api.admission.volume_checks import (
     bound_volume_warnings,
@@ -37,6 +36,7 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.swarm.tls_info import node_tls_info
+from cluster.api.swarm.tls_keys import rotate_after_removal
 from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.control.problems import find_problems
 from cluster.model.errors import FailedPreconditionError
@@ -149,7 +149,7 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
             the quorum, a local image or the data of a stateful service.
     """
     snapshot, node = await commit(backend, lambda it: _decide_removal(backend, request, it))
-    warnings = node_removal_warnings(snapshot) + bound_volume_warnings(
+    warnings = await rotate_after_removal(backend) + bound_volume_warnings(
         snapshot,
         node,
         "their tasks stay pending until you run `hivewire volume restore VOLUME --node NODE --from "

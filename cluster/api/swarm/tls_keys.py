@@ -7,10 +7,15 @@ from functools import partial
 
 from aiohttp import web
 
-from cluster.api.admission.tls_checks import manual_key_warnings, terminated_sites
+from cluster.api.admission.tls_checks import (
+    manual_key_warnings,
+    node_removal_warnings,
+    terminated_sites,
+)
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
+from cluster.model.errors import ClusterError
 from cluster.state.changes import PutCertificate
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision
@@ -26,11 +31,30 @@ async def rotate(backend: ClusterStore, _request: web.Request) -> web.Response:
     it again.
     """
     snapshot = await fresh_snapshot(backend)
-    for key in sorted(snapshot.certificates):
-        await backend.transact(partial(_renew_now, key))  # all at once could be too large
+    await _renew_all(backend, snapshot)
     sites = terminated_sites(snapshot)
     names = sorted({name for site in sites if site.is_automatic for name in site.names})
     return json_response({"Names": names, "Warnings": manual_key_warnings(sites)})
+
+
+async def rotate_after_removal(backend: ClusterStore) -> list[str]:
+    """Replace the ACME keys, which a removed node may still have, and return what is left to do.
+
+    This follows the removal, so that the node cannot receive the new keys.
+    """
+    snapshot = backend.snapshot()
+    warnings = node_removal_warnings(snapshot)
+    try:
+        await _renew_all(backend, snapshot)
+    except ClusterError as error:  # the node is gone, so the request cannot be repeated
+        remedy = "run `hivewire swarm rotate-tls-keys`"
+        warnings.append(f"failed to replace the TLS keys of ACME hostnames: {error}: {remedy}")
+    return warnings
+
+
+async def _renew_all(backend: ClusterStore, snapshot: Snapshot) -> None:
+    for key in sorted(snapshot.certificates):
+        await backend.transact(partial(_renew_now, key))  # all at once could be too large
 
 
 def _renew_now(key: str, snapshot: Snapshot) -> Decision[None]:

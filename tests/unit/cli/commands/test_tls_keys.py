@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from cluster.api.swarm import tls_keys
 from cluster.control.certificates.acme_certificates import due
 from cluster.dispatch.assignments import assignment_of
 from cluster.dispatch.snapshot_view import view_of
 from cluster.endpoint_records.issue import Issuer
+from cluster.model.errors import UnavailableError
 from cluster.model.https.acme_certificate import AcmeCertificate
 from cluster.model.https.settings import Https
 from cluster.model.ids import FileId, NodeId, ServiceId
@@ -72,10 +76,27 @@ async def test_last_tls_node_is_drained_only_after_all_other_nodes(shell: Shell)
     assert key_counts(shell) == {"n1": 0, "w1": 0}
 
 
-async def test_node_rm_names_the_keys_to_replace(shell: Shell) -> None:
-    output = await shell.run("node", "rm", "--force", "w1")
-    assert "hivewire swarm rotate-tls-keys" in output
-    assert "secrets manually: pair" in output
+@pytest.mark.parametrize("options", [("--force",), ()])
+async def test_node_rm_replaces_the_acme_keys_and_names_the_others(
+    shell: Shell, options: tuple[str, ...]
+) -> None:
+    await shell.backend.commit([SetNodeState(NodeId("w1"), NodeState.DOWN, "")])
+    assert "secrets manually: pair" in await shell.run("node", "rm", *options, "w1")
+    assert [it.name for it in due(shell.backend.snapshot(), 1.0)] == ["a.org"]
+    assert key_counts(shell) == {"n1": 2}
+
+
+async def test_refused_node_rm_replaces_no_key(shell: Shell) -> None:
+    await shell.run("node", "rm", "w1", code=1)
+    assert not due(shell.backend.snapshot(), 1.0)
+
+
+async def test_node_rm_names_the_command_if_it_cannot_replace_the_keys(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tls_keys, "_renew_now", Mock(side_effect=UnavailableError("no quorum")))
+    assert "hivewire swarm rotate-tls-keys" in await shell.run("node", "rm", "--force", "w1")
+    assert "w1" not in shell.backend.snapshot().nodes
 
 
 async def test_rotation_renews_certificates_and_serves_the_old_meanwhile(shell: Shell) -> None:
@@ -104,13 +125,6 @@ async def test_passthrough_site_needs_no_tls_node(shell: Shell) -> None:
     await shell.run(*CONSTRAIN, "node.labels.a==b")
 
 
-@pytest.mark.parametrize(
-    ("removed", "advice"), [("a", "secrets manually: pair"), ("b", "to replace the ACME keys")]
-)
-async def test_node_rm_names_only_the_kind_of_key_in_use(
-    shell: Shell, removed: str, advice: str
-) -> None:
-    await shell.run("service", "rm", removed)
-    output = await shell.run("node", "rm", "--force", "w1")
-    (warning,) = (it for it in output.splitlines() if "TLS keys" in it)
-    assert warning.endswith(advice)
+async def test_node_rm_prints_no_warning_if_all_keys_are_from_acme(shell: Shell) -> None:
+    await shell.run("service", "rm", "b")
+    assert "TLS keys" not in await shell.run("node", "rm", "--force", "w1")
