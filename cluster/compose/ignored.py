@@ -2,6 +2,7 @@
 
 A key path is dotted, as in `services.*.ports.mode`. `*` stands for a name that the user chooses,
 and a list has the same path as its items. The Compose reference is generated from these tables.
+The module `rejected` refuses every key that they do not list.
 """
 
 from __future__ import annotations
@@ -10,15 +11,9 @@ from collections.abc import Iterator, Mapping
 
 from cluster.compose.dependencies import PRE_START_KEYS
 from cluster.compose.fields import texts
-from cluster.compose.mounts import (
-    ignored_options,
-    is_docker_socket,
-    is_external,
-    is_writable,
-    read_tmpfs,
-)
+from cluster.compose.mounts import is_docker_socket, is_external, read_tmpfs, unapplied_options
 from cluster.compose.project import SECTIONS, Project
-from cluster.compose.service import is_written_for_compose, pull_policy
+from cluster.compose.service import is_written_for_compose, pull_policy, security_option
 from cluster.compose.tree import YamlNode
 
 _ONE_NODE = (
@@ -34,7 +29,8 @@ TRANSLATED: Mapping[str, str] = {
         "init labels logging mem_limit mem_reservation networks oom_score_adj pids_limit ports "
         "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
-        "container_name devices links network_mode pull_policy volumes_from"
+        "container_name cpu_period cpu_quota devices links network_mode platform pull_policy "
+        "volumes_from"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "
@@ -90,7 +86,7 @@ TRANSLATED: Mapping[str, str] = {
 """The Compose keys that hivewire handles, by either applying them or reporting an error.
 
 Maps the dotted path of a section, such as `services.*.deploy`, to its keys, separated by spaces.
-Any other key in such a section is reported to the user as ignored, except for `x-` extensions.
+Any other key in such a section is in `ADVICE` or is rejected, except for `x-` extensions.
 Sections that are not listed, such as `labels`, may contain any key.
 """
 ADVICE: Mapping[str, str] = {
@@ -101,24 +97,54 @@ ADVICE: Mapping[str, str] = {
     "services.*.ipc": "each container has its own IPC namespace",
     "services.*.pid": "each container has its own PID namespace",
     "services.*.mac_address": "the cluster assigns MAC addresses",
-    "services.*.platform": "use a constraint on node.platform.arch, or `build.platforms`",
     "services.*.depends_on.*.restart": "a service is updated only if its own spec changes",
-    "services.*.isolation": "it applies only to Windows",
-    "services.*.label_file": "use `labels`",
+    **dict.fromkeys(
+        (f"services.*.{it}" for it in ("cpu_count", "cpu_percent", "credential_spec", "isolation")),
+        "it applies only to Windows",
+    ),
+    **dict.fromkeys(
+        ("services.*.cpu_rt_period", "services.*.cpu_rt_runtime"), "tasks get no real-time budget"
+    ),
+    **dict.fromkeys(
+        ("services.*.gpus", "services.*.deploy.resources.reservations.devices"),
+        "list each device in `devices`",
+    ),
+    **dict.fromkeys(
+        ("services.*.networks.*.gw_priority", "services.*.networks.*.priority"),
+        "outbound traffic uses none of the service's networks",
+    ),
+    "models": "no service can use one",
+    "services.*.annotations": "use `labels`",
+    "services.*.attach": "a deployment shows no logs",
+    "services.*.cgroup": "a container sees only its own cgroups",
+    "services.*.cpu_shares": "all tasks have the same CPU weight",
+    "services.*.develop": "it applies only to `docker compose watch`",
+    "services.*.mem_swappiness": "the node's setting applies",
+    "services.*.memswap_limit": "a task may use as much swap as its memory limit",
+    "services.*.oom_kill_disable": "a task that exceeds its memory limit is killed",
+    "services.*.pull_refresh_after": "each deployment looks the tag up",
+    "services.*.runtime": "containers run with crun",
+    "services.*.use_api_socket": "mount /var/run/docker.sock",
+    "services.*.userns_mode": "a task has the user IDs of its node",
+    "services.*.uts": "each container has its own UTS namespace",
+    "services.*.networks.*.interface_name": "the node names the interfaces",
+    "services.*.networks.*.link_local_ips": "the cluster assigns addresses",
+    "services.*.networks.*.use_service_name_alias": "a service's name always resolves",
+    "services.*.ports.app_protocol": "it only describes the port",
+    "services.*.volumes.bind.selinux": "tasks have no SELinux label",
+    "networks.*.ipam.options": "the default IPAM driver has no options",
+    "secrets.*.driver_opts": "there are no secret drivers",
     "services.*.networks.*.ipv4_address": "addresses are dynamic; connect to the service name",
     "services.*.networks.*.ipv6_address": "a task's IPv6 address is derived from its IPv4 address",
     "services.*.networks.*.mac_address": "the cluster assigns MAC addresses",
     "services.*.volumes.consistency": "it applies only to Docker Desktop",
     "networks.*.enable_ipv4": "IPv4 is always enabled",
 }
-"""Hints that are shown when a Compose key is ignored, by the key's dotted path.
+"""The keys that are harmless to ignore, by their dotted path, each with the hint for its note.
 
 Each hint explains why the key has no effect, or what to use instead.
 """
 _UNSUPPORTED = "is not supported and is ignored"
-_WRITABLE = "is unknown and is ignored, so the mount is writable"
-_OTHER_HOSTS_OPTIONS = ("z", "Z", "cached", "delegated", "consistent")
-"""Mount options for SELinux relabeling, and for file caching in Docker Desktop."""
 _NO_NEW_PRIVILEGES = ("no-new-privileges", "no-new-privileges:true", "no-new-privileges:false")
 
 _Note = tuple[str, str]
@@ -152,20 +178,31 @@ def _keys(node: YamlNode) -> list[str]:
     return [key for key in node.entries() if node.has(key) and not key.startswith("x-")]
 
 
-def _ignored_keys(node: YamlNode, path: str, prefix: str = "") -> Iterator[_Note]:
-    """Yield the keys below a node that are not in `TRANSLATED`, each preceded by `prefix`."""
+def untranslated_keys(
+    node: YamlNode, path: str, prefix: str = ""
+) -> Iterator[tuple[str, str, YamlNode]]:
+    """Yield the path, name and value of each key below a node that is not in `TRANSLATED`.
+
+    The name starts with `prefix`, and has the user's names where the path has `*`.
+    """
     if isinstance(node.value, list):
         for item in node.value:
-            yield from _ignored_keys(item, path, prefix)
+            yield from untranslated_keys(item, path, prefix)
     elif isinstance(node.value, dict) and f"{path}.*" in TRANSLATED:
         for name, item in node.value.items():
-            yield from _ignored_keys(item, f"{path}.*", f"{prefix}{name}.")
+            yield from untranslated_keys(item, f"{path}.*", f"{prefix}{name}.")
     elif isinstance(node.value, dict) and path in TRANSLATED:
         for key in _keys(node):
             if key in TRANSLATED[path].split():
-                yield from _ignored_keys(node.at(key), f"{path}.{key}", f"{prefix}{key}.")
+                yield from untranslated_keys(node.at(key), f"{path}.{key}", f"{prefix}{key}.")
             else:
-                yield prefix + key, _explanation(f"{path}.{key}")
+                yield f"{path}.{key}", prefix + key, node.at(key)
+
+
+def _ignored_keys(node: YamlNode, section: str, prefix: str = "") -> Iterator[_Note]:
+    for path, name, _ in untranslated_keys(node, section, prefix):
+        if path in ADVICE:
+            yield name, _explanation(path)
 
 
 def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
@@ -189,7 +226,7 @@ def _values(service: YamlNode) -> Iterator[_Note]:
     """Yield the values of a service's translated keys that have no effect, or only a part of it."""
     yield from _pull_policy(service)
     for item in service.at("security_opt").items():
-        if item.text().replace("=", ":") not in _NO_NEW_PRIVILEGES:
+        if security_option(item) not in _NO_NEW_PRIVILEGES:
             yield f"security_opt: {item.text()}", _UNSUPPORTED
     for item in service.at("ports").items():
         if isinstance(item.value, str) and item.value.rsplit(":", 2)[:-2] == [""]:
@@ -199,6 +236,4 @@ def _values(service: YamlNode) -> Iterator[_Note]:
     for item in service.at("volumes").items():
         if is_docker_socket(item) and is_written_for_compose(service):
             yield "the Docker socket", _ONE_NODE
-        for option in ignored_options(item):
-            may_mean_read_only = option not in _OTHER_HOSTS_OPTIONS and is_writable(item)
-            yield f"volumes option {option}", _WRITABLE if may_mean_read_only else _UNSUPPORTED
+        yield from ((f"volumes option {it}", _UNSUPPORTED) for it in unapplied_options(item))

@@ -14,7 +14,8 @@ from cluster.model.label_names import STACK_LABEL
 
 _SHM = "/dev/shm"  # noqa: S108
 _PROPAGATIONS = ("private", "rprivate", "shared", "rshared", "slave", "rslave")
-_APPLIED_OPTIONS = ("ro", "rw", "nocopy", *_PROPAGATIONS)
+_READ_ONLY = ("ro", "readonly")
+_APPLIED_OPTIONS = (*_READ_ONLY, "rw", "nocopy", *_PROPAGATIONS)
 
 
 def read_mounts(
@@ -83,11 +84,8 @@ def is_docker_socket(item: YamlNode) -> bool:
     return _parsed(item).get("Source") in ENGINE_SOCKETS
 
 
-def ignored_options(item: YamlNode) -> list[str]:
-    """Return the options of a `SOURCE:TARGET:OPTIONS` entry that have no effect.
-
-    Some control SELinux or Docker Desktop, such as `z`. Compose also ignores the unknown ones.
-    """
+def unapplied_options(item: YamlNode) -> list[str]:
+    """Return the options of a `SOURCE:TARGET:OPTIONS` entry that have no effect."""
     options = ",".join(item.value.split(":")[2:]) if isinstance(item.value, str) else ""
     return [it for it in options.split(",") if it and it not in _APPLIED_OPTIONS]
 
@@ -134,7 +132,7 @@ def _short(node: YamlNode) -> Json:
     if source:
         mount["Source"] = source
     for option in parts[2].split(",") if len(parts) > 2 else ():  # noqa: PLR2004
-        if option == "ro":
+        if option in _READ_ONLY:
             mount["ReadOnly"] = True
         elif option == "rw":
             mount.pop("ReadOnly", None)

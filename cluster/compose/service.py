@@ -46,6 +46,10 @@ _MODES = {
     "replicated-job": "ReplicatedJob", "global-job": "GlobalJob",
 }  # fmt: skip
 _RESTARTS = {"always": "any", "unless-stopped": "any", "on-failure": "on-failure", "no": "none"}
+_ARCHITECTURES = {"amd64": "x86_64", "x86_64": "x86_64", "arm64": "aarch64", "aarch64": "aarch64"}
+"""The kernel's name for each architecture of a `platform`."""
+_CPU_PERIOD_US = 100_000
+"""The default of `cpu_period`."""
 
 
 def read_service(
@@ -90,7 +94,7 @@ def read_service(
         (task, lambda: non_empty(LogDriver=_log_driver(node.at("logging")))),
         (task, lambda: non_empty(Resources=_resources(node, deploy.at("resources")))),
         (task, lambda: non_empty(RestartPolicy=_restart(node, deploy.at("restart_policy")))),
-        (task, lambda: non_empty(Placement=_placement(deploy.at("placement")))),
+        (task, lambda: non_empty(Placement=_placement(node, deploy.at("placement")))),
         (task, lambda: {"Networks": _networks(name, node, project, stack)}),
         (spec, lambda: {"Mode": _mode(node, deploy)}),
         (spec, lambda: non_empty(UpdateConfig=_update(deploy.at("update_config")))),
@@ -239,13 +243,18 @@ def _explicit_duration(key: str, node: YamlNode) -> Json:
     return {} if node.is_null else {key: node.read(duration_ns)}
 
 
+def security_option(item: YamlNode) -> str:
+    """Return an item of `security_opt` in lowercase, and with colons as its separators."""
+    return item.text().lower().replace("=", ":")
+
+
 def _privileges(node: YamlNode) -> Json:
     added, dropped = (
         {_capability(item.text()) for item in node.at(key).items()}
         for key in ("cap_add", "cap_drop")
     )
     dropped -= added
-    options = {item.text().replace("=", ":") for item in node.at("security_opt").items()}
+    options = set(map(security_option, node.at("security_opt").items()))
     is_strict = bool(options & {"no-new-privileges", "no-new-privileges:true"})
     return non_empty(
         CapabilityAdd=["ALL"] if "ALL" in added else sorted(added),
@@ -295,8 +304,8 @@ def _resources(node: YamlNode, resources: YamlNode) -> Json:
     limits, reserved = resources.at("limits"), resources.at("reservations")
     return non_empty(
         Limits=non_empty(
-            NanoCPUs=_first(nano_cpus, limits.at("cpus"), node.at("cpus")),
-            MemoryBytes=_first(size_bytes, limits.at("memory"), node.at("mem_limit")),
+            NanoCPUs=_first(nano_cpus, limits.at("cpus"), node.at("cpus")) or _quota(node),
+            MemoryBytes=memory_limit(node),
             Pids=max(0, _first(int, limits.at("pids"), node.at("pids_limit"))),
         ),
         Reservations=non_empty(
@@ -311,6 +320,18 @@ def _resources(node: YamlNode, resources: YamlNode) -> Json:
             ],
         ),
     )  # fmt: skip
+
+
+def memory_limit(node: YamlNode) -> int:
+    """Return a service's memory limit in bytes, or 0 if it has none."""
+    limits = node.at("deploy").at("resources").at("limits")
+    return _first(size_bytes, limits.at("memory"), node.at("mem_limit"))
+
+
+def _quota(node: YamlNode) -> int:
+    """Return `cpu_quota` in billionths of a CPU, or 0 if it sets no limit."""
+    period_us = node.at("cpu_period").number() or _CPU_PERIOD_US
+    return max(0, node.at("cpu_quota").number() * 1_000_000_000 // period_us)
 
 
 def _first(reader: Callable[[str], int], *nodes: YamlNode) -> int:
@@ -336,9 +357,22 @@ def _restart(node: YamlNode, policy: YamlNode) -> Json:
     return {"Condition": _RESTARTS[word], **non_empty(MaxAttempts=count)}
 
 
-def _placement(node: YamlNode) -> Json:
+def _platform_constraints(platform: YamlNode) -> list[str]:
+    """Return the constraint for the nodes that run a `platform`. No node emulates another one."""
+    name = platform.text().lower().removeprefix("linux/")
+    if name in ("", "linux"):
+        return []
+    if (architecture := _ARCHITECTURES.get(name.partition("/")[0])) is None:
+        raise platform.error(
+            f"invalid platform {platform.text()!r}: expected linux/amd64 or linux/arm64"
+        )
+    return [f"node.platform.arch=={architecture}"]
+
+
+def _placement(service: YamlNode, node: YamlNode) -> Json:
+    constraints = [item.text() for item in node.at("constraints").items()]
     return non_empty(
-        Constraints=[item.text() for item in node.at("constraints").items()],
+        Constraints=constraints + _platform_constraints(service.at("platform")),
         Preferences=[
             {"Spread": {"SpreadDescriptor": item.at("spread").text()}}
             for item in node.at("preferences").items()

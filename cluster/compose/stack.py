@@ -35,6 +35,7 @@ from cluster.compose.merge import as_mapping
 from cluster.compose.mounts import external_name, is_external
 from cluster.compose.project import Project, ReadFile
 from cluster.compose.purpose import with_purpose
+from cluster.compose.rejected import check_keys
 from cluster.compose.service import (
     DEFAULT_NETWORK,
     has_implied_defaults,
@@ -149,7 +150,8 @@ def translate(
     _add_secrets(stack, project, read, problems)
     _add_configs(stack, project, read, problems)
     problems.check()
-    check_fixed_addresses(project.services, problems)  # it relies on valid services
+    check_keys(project, problems)  # both rely on valid services
+    check_fixed_addresses(project.services, problems)
     problems.check()
     stack.externals.extend(_external_volumes(project, stack.services))
     dependencies = read_dependencies(project.services, name)

@@ -93,12 +93,13 @@ def matches(constraints: Sequence[Constraint], node: Node) -> bool:
 def required_features(spec: TaskSpec) -> frozenset[Feature]:
     """Return the node features without which a task cannot run.
 
-    `Feature.LIMITS` is never required. As in Docker, a task runs without limits if cgroups are
-    unavailable.
+    `Feature.LIMITS` is not among them, because some tasks with limits must run without cgroups.
+    The scheduler's filters decide that.
     """
     user, _, group = spec.user.partition(":")
+    has_owned_tmpfs = any(mount.uid or mount.gid for mount in spec.mounts)
     required = {
-        Feature.USERS: not {user, group} <= {"", "0", "root"},
+        Feature.USERS: not {user, group} <= {"", "0", "root"} or has_owned_tmpfs,
         Feature.IMAGES: is_container_image(spec.image),
     }
     return frozenset(feature for feature, is_required in required.items() if is_required)

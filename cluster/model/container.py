@@ -102,6 +102,9 @@ class Mount(Struct, frozen=True, omit_defaults=True):
     """Permission bits of a tmpfs. 0 means 1777."""
     is_executable: bool = False
     """Whether programs and libraries can be run from a tmpfs."""
+    uid: Annotated[int, Since(4, "the tmpfs option uid")] = 0
+    """The owner of a tmpfs."""
+    gid: Annotated[int, Since(4, "the tmpfs option gid")] = 0
 
 
 def command_line(
@@ -129,6 +132,7 @@ def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:
     """
     mount: dict[str, object] = {"Type": "tmpfs", "Target": target}
     options: dict[str, object] = {}
+    flags: dict[str, list[str]] = {}
     unsupported: list[str] = []
     for word in filter(None, text.split(",")):
         match word.split("=", 1):
@@ -137,13 +141,17 @@ def parse_tmpfs(target: str, text: str) -> tuple[dict[str, object], list[str]]:
             case ["mode", mode]:
                 options["Mode"] = int(mode, 8)
             case ["exec" | "noexec"]:
-                options["Options"] = [[word]]
+                flags["exec"] = [word]
+            case [("uid" | "gid") as key, number]:
+                flags[key] = [key, number]
             case ["ro" | "rw"]:
                 mount["ReadOnly"] = word == "ro"
             case ["nosuid" | "nodev"]:
                 pass  # every tmpfs has these
             case _:
                 unsupported.append(word)
+    if flags:
+        options["Options"] = list(flags.values())
     return mount | ({"TmpfsOptions": options} if options else {}), unsupported
 
 

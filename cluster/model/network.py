@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Interface, IPv6Network
 
@@ -66,7 +67,7 @@ class NetworkSpec:
     @property
     def is_encrypted(self) -> bool:
         """Whether the network's traffic between nodes is encrypted."""
-        return self.options.get(ENCRYPTED_OPTION, "false") not in ("false", "0")
+        return asks_for_encryption(self.options)
 
     @property
     def attach_constraints(self) -> tuple[str, ...]:
@@ -126,6 +127,11 @@ class Network:
         """Return the subnet that contains an address of this network, which must be allocated."""
         first, *others = self.subnets
         return next((it for it in others if IPv4Address(address) in IPv4Network(it.subnet)), first)
+
+
+def asks_for_encryption(options: Mapping[str, str]) -> bool:
+    """Return whether a network with these driver options is encrypted."""
+    return options.get(ENCRYPTED_OPTION, "false") not in ("false", "0")
 
 
 def encryption_cost(port: int = ENCRYPTED_PATH_PORT) -> str:

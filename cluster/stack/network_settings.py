@@ -11,7 +11,9 @@ from ipaddress import ip_interface
 from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import Json
+from cluster.compose.tree import YamlNode
 from cluster.model.labels import ATTACH_CONSTRAINT_LABEL
+from cluster.model.network import asks_for_encryption
 from cluster.terminal.spec_changes import NETWORK, SUBNET, change_lines
 
 _VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
@@ -35,6 +37,16 @@ def network_differences(daemon: Client, found: JsonObject, request: JsonObject) 
         *change_lines(NETWORK, deployed, _settings(request, labels)),
         *_subnet_differences(found, request),
     ]
+
+
+def missing_protections(definition: YamlNode, found: JsonObject) -> Iterator[str]:
+    """Yield `internal` and `encrypted`, if only the definition of an external network has them."""
+    if definition.at("internal").flag() and not found.flag("Internal"):
+        yield "internal"
+    options = {key: it.text() for key, it in definition.at("driver_opts").entries().items()}
+    deployed = {key: str(it) for key, it in found.fields("Options").items()}
+    if asks_for_encryption(options) and not asks_for_encryption(deployed):
+        yield _ENCRYPTED_OPTION
 
 
 def _settings(network: JsonObject, labels: set[str]) -> Json:

@@ -16,7 +16,7 @@ from cluster.compose.service import NODE_NETWORKS
 from cluster.compose.stack import ExternalObject, MissingSecret, Stack
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.trial import placeholder
-from cluster.stack.network_settings import network_differences
+from cluster.stack.network_settings import missing_protections, network_differences
 from cluster.stack.prediction import volume_exists
 from cluster.stack.report import Report, relative_location
 from cluster.stack.stages import Step
@@ -75,7 +75,14 @@ class ObjectPlanner:
             return
         if kind == "volume" and volume_exists(self._daemon, name):
             return
-        if self._find(kind, name) is None:
+        found = self._find(kind, name)
+        if kind == "network" and found is not None:
+            self._report.errors += (
+                f"{relative_location(external.reference.location)}: external network {name} is "
+                f"not {key}: name another network, or remove `{key}`"
+                for key in missing_protections(external.reference, found)
+            )
+        if found is None:
             example = f"hivewire {kind} create {name}" + (" FILE" if kind in _FILE_KINDS else "")
             self._report.errors.append(
                 f"{relative_location(external.reference.location)}: external {kind} {name} "

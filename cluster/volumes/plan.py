@@ -103,6 +103,8 @@ def _tmpfs_options(mount: Mount) -> tuple[str, ...]:
     options = [f"mode={mount.mode:o}"] if mount.mode else []
     if mount.size_bytes:
         options.append(f"size={mount.size_bytes}")
+    if mount.uid or mount.gid:
+        options += [f"uid={mount.uid}", f"gid={mount.gid}"]
     if mount.is_executable:
         options.append("exec")
     return (*options, "ro") if mount.is_read_only else tuple(options)

@@ -8,6 +8,7 @@ from enum import StrEnum
 from cluster.compose.build import REJECTED as REJECTED_IN_BUILD
 from cluster.compose.ignored import ADVICE, TRANSLATED
 from cluster.compose.project import SECTIONS
+from cluster.compose.rejected import HARMLESS_VALUES, REMEDIES
 from cluster.compose.schema import Schema, specification
 from docs.generate import compose_life_cycle
 from docs.generate.markdown import table
@@ -26,13 +27,15 @@ The tables list every key of the specification with one of these statuses:
 
 - **Supported**: The key takes effect. If a note limits its values, other values are rejected unless
   the note states otherwise.
-- **Ignored**: The stack is deployed without the key, and the command prints a note unless you pass
+- **Ignored**: The key only asks for more privileges, or does not affect a task's confinement, data
+  or program. The stack is deployed without it, and the command prints a note unless you pass
   `--quiet`.
 - **Rejected**: The command fails and changes nothing.
 
 The keys nested under an ignored or rejected key are not listed. `*` stands for a name that you
 choose. Keys that start with `x-` are allowed as extensions, and any other unknown key is an error.
-The keys of an `external` object, other than its name, are ignored with a note.
+The keys of an `external` object, other than its name, are ignored with a note. But if an external
+network is declared `internal` or `encrypted`, it must be so.
 
 The tables do not apply to `docker stack deploy`, which translates the file in the Docker CLI and
 supports fewer keys. hivewire's own settings are [labels](labels.md) under `deploy.labels`.
@@ -124,8 +127,8 @@ values as in Docker Compose 5.5, with these exceptions. Some invalid files are a
 - **The stack's name** keeps its capital letters, and defaults to the name of the working directory
   instead of the first file's, because another name would select other volumes. Parent directories
   are not searched for a Compose file, so that no other stack is deployed by accident.
-- **Likely mistakes are rejected:** an empty mount `target`, bind `source` or `file`, a bind source
-  such as `~user/data`, and `!!binary`.
+- **Likely mistakes are rejected:** an unknown mount option, an empty mount `target`, bind `source`
+  or `file`, a bind source such as `~user/data`, and `!!binary`.
 """
 _TOP_LEVEL = ("name", "include", "version", *SECTIONS)
 _SECTIONS: Mapping[str, str] = {
@@ -146,6 +149,7 @@ _SECTIONS: Mapping[str, str] = {
 """The heading of each table, by the prefix of its key paths."""
 _REJECTED: Mapping[str, str] = {
     **{f"services.*.build.{k}": f"{v[0].upper()}{v[1:]}." for k, v in REJECTED_IN_BUILD.items()},
+    **{path: f"{text[0].upper()}{text[1:]}." for path, text in REMEDIES.items()},
     "services.*.networks.*.driver_opts": "",
     "services.*.volumes.volume.subpath": "",
     "secrets.*.driver": "Use `file` or `environment`.",
@@ -172,6 +176,12 @@ _NOTES: Mapping[str, str] = {
         "A DNS alias of the service. Except for a job, also the name of its first running replica "
         "in commands such as `exec`. If several services have it, a manager rejects the command."
     ),
+    "services.*.cpu_quota": "With `cpu_period`, another way to write `cpus`.",
+    "services.*.memswap_limit": (
+        "A task may use as much swap as its memory limit. A value that allows less is rejected."
+    ),
+    "services.*.platform": "`linux/amd64` or `linux/arm64`. It becomes a placement constraint.",
+    "networks.*.enable_ipv4": "IPv4 is always enabled, so `false` is rejected.",
     "services.*.cpus": "`deploy.resources` takes precedence.",
     "services.*.depends_on": "See [Run migrations](../guides/migrations.md).",
     "services.*.pre_start": "Each step runs as a job, before the service is created or updated.",
@@ -203,16 +213,19 @@ _NOTES: Mapping[str, str] = {
         "[default](../guides/compose.md#restarts-and-slow-starts) is `on-failure`."
     ),
     "services.*.scale": "`deploy.replicas` takes precedence.",
-    "services.*.security_opt": "`no-new-privileges`. Other values are ignored.",
+    "services.*.security_opt": (
+        "`no-new-privileges`. Values that lift a restriction, such as `seccomp=unconfined`, are "
+        "ignored."
+    ),
     "services.*.sysctls": f"Only namespaced parameters. {_IMAGES_ONLY}",
     "services.*.tmpfs": (
-        "The options `size`, `mode`, `ro`, `exec` and `noexec` (the default). Other options are "
-        "ignored."
+        "The options `size`, `mode`, `uid`, `gid`, `ro`, `exec` and `noexec` (the default). "
+        "Harmless options, such as `noatime`, are ignored."
     ),
     "services.*.ulimits": _IMAGES_ONLY,
     "services.*.volumes": (
-        "See [relative mounts](../guides/compose.md#relative-mounts). Unknown options are ignored, "
-        "and so are those for SELinux and consistency, such as `:z`."
+        "See [relative mounts](../guides/compose.md#relative-mounts). `:readonly` means `:ro`. "
+        "The options for SELinux and consistency, such as `:z`, are ignored."
     ),
     "services.*.volumes_from": (
         "A service's `volumes`, which must all have a source, and cover its image's `VOLUME` paths."
@@ -296,9 +309,12 @@ def _support(path: str) -> KeySupport:
         return KeySupport.REJECTED
     if path in _TOP_LEVEL or parent == "include" or key in TRANSLATED.get(parent, "").split():
         return KeySupport.SUPPORTED
-    return KeySupport.IGNORED
+    return KeySupport.IGNORED if path in ADVICE else KeySupport.REJECTED
 
 
 def _note(path: str) -> str:
     advice = f"{ADVICE[path][0].upper()}{ADVICE[path][1:]}." if path in ADVICE else ""
+    if path in HARMLESS_VALUES:
+        values = ", ".join(f"`{it}`" for it in HARMLESS_VALUES[path])
+        advice += f" Values other than {values} are rejected."
     return _NOTES.get(path) or _REJECTED.get(path) or advice

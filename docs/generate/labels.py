@@ -17,7 +17,7 @@ hivewire service update --label-add hivewire.stop-delay=20s web
 ```
 
 In a Compose file, service labels belong under `deploy.labels`. The `labels` key directly under the
-service sets container labels, where these settings are rejected or produce a warning.
+service sets container labels, where these settings are rejected.
 
 ```yaml
 services:

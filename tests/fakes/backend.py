@@ -230,6 +230,7 @@ class MemoryBackend:
         self.local_gossip = LocalGossip(NoGossip(), {})
         self.local_tunnels: LocalTunnels | None = None
         self.allows_ui_actions = False
+        self.is_in_local_cluster = False
         self.encrypts_new_cluster = False
         self.features = frozenset(Feature)
         self.published_port_min = 1
@@ -279,6 +280,7 @@ class MemoryBackend:
             features=self.features,
             published_port_min=self.published_port_min,
             allows_ui_actions=self.allows_ui_actions,
+            is_in_local_cluster=self.is_in_local_cluster,
             encrypts_new_cluster=self.encrypts_new_cluster,
         )
 

@@ -391,6 +391,20 @@ ROWS = [
         "tmpfs: '/d:exec'",
         imported=Reported("Options"),
     ),
+    *(
+        Row(
+            under("task.mounts", kind="tmpfs", target="/d", **{key: 70}),
+            container(
+                Mounts=[
+                    {"Type": "tmpfs", "Target": "/d", "TmpfsOptions": {"Options": [[key, "70"]]}}
+                ]
+            ),
+            Unsupported("Docker's `--mount` has no such key"),
+            f"tmpfs: '/d:{key}=70'",
+            imported=Reported("Options"),
+        )
+        for key in ("uid", "gid")
+    ),
     file_reference("secret", "key"),
     file_reference("config", "page"),
     # Scheduling

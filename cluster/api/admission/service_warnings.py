@@ -3,8 +3,8 @@
 The warnings cover settings that some nodes cannot apply, ways around an access policy, and tasks
 that expect the Docker socket but cannot use it.
 
-On a node that cannot apply a setting, the task still runs, but without the setting. Docker does the
-same with a memory limit when the kernel does not support memory limits.
+The warning about limits remains for local clusters, and for the services of earlier releases. See
+`ineffective_settings` for the refusal.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ def _limits(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     if spec.task.limits == Resources():
         return []
     without = [node_name(node) for node in nodes if Feature.LIMITS not in node.description.features]
-    if not without:
+    is_avoided = len(without) < len(nodes) and not spec.mode.is_global  # by the scheduler
+    if not without or is_avoided:
         return []
     shown = abbreviated(without)
     text = f"memory, CPU and process limits have no effect on {shown}: cgroups are not available"

@@ -139,6 +139,8 @@ class EngineInfo:
     allows_ui_actions: bool = False
     encrypts_new_cluster: bool = True
     """Whether `swarm init` encrypts all networks if the request does not say."""
+    is_in_local_cluster: bool = False
+    """Whether `hivewire local` has started this daemon."""
     has_address_hook: bool = False
     has_acme_dns_hook: bool = False
     generic_resources: tuple[GenericResource, ...] = ()

@@ -14,7 +14,7 @@ import msgspec
 from cluster.api.docker_json.fields import INT64_MAX, Fields, Json, as_list, as_object
 from cluster.api.docker_json.formats import check_dns_name, parse_bounded_int, signal_name
 from cluster.api.docker_json.health import read_health_check
-from cluster.api.docker_json.mounts import read_mounts
+from cluster.api.docker_json.mounts import ID_MAX, MODE_MAX, read_mounts
 from cluster.api.docker_json.node_network import read_dns_options, read_hosts
 from cluster.images.reference import parse_reference
 from cluster.model.container import (
@@ -46,10 +46,6 @@ _SYSCTL_PREFIXES = ("net.", "fs.mqueue.")
 """Prefixes of namespaced sysctls. Any sysctl outside these and `_SYSCTLS` affects the host."""
 _CONTAINER_ONLY_KEYS = ("Groups", "Sysctls", "Ulimits", "ReadOnly", "OomScoreAdj")
 """ContainerSpec keys that are supported only for tasks with a container image."""
-
-ID_MAX = 2**32 - 2
-"""Highest valid UID or GID. The next value is -1, which means "unchanged" in chown(2)."""
-MODE_MAX = 0o7777
 
 
 def read_container_spec(container: Fields, *, has_templates: bool = True) -> TaskSpec:

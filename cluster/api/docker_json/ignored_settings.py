@@ -24,7 +24,6 @@ _IGNORED_IN_CONTAINER = (
     ("Isolation",),
     ("Mounts", "Consistency"),
     ("Mounts", "ImageOptions"),
-    ("Privileges", "Seccomp", "Profile"),
 )
 """Paths in a ContainerSpec that apply to other platforms, or to options that are rejected."""
 
@@ -33,13 +32,27 @@ def ignored_setting_warnings(spec: ServiceSpec) -> list[str]:
     """Return a warning for each setting in a service spec that has no effect."""
     sent = as_object(msgspec.json.decode(spec.docker)) or {}
     warnings = [f"{path} is stored, but has no effect" for path in _ignored_paths(sent)]
-    labels = objects_at(sent, *_CONTAINER, "Labels")
-    if any(key.startswith(LABEL) for holder in labels for key in holder):
-        warnings.append(
-            f"{LABEL} has no effect as a container label: set it on the service "
-            "(`deploy.labels` or `--label`)"
+    return warnings + misplaced_protections(spec)
+
+
+def misplaced_protections(spec: ServiceSpec) -> list[str]:
+    """Return a message for each setting that would protect a task, but has no effect in its place.
+
+    A request must not add one. Only the stored specs of earlier releases have them.
+    """
+    sent = as_object(msgspec.json.decode(spec.docker or "{}")) or {}
+    messages = [
+        f"{key} has no effect as a container label: set it on the service "
+        "(`deploy.labels` or `--label`)"
+        for key in sorted(spec.task.labels)
+        if key.startswith(LABEL)
+    ]
+    if any(it.get("Profile") for it in objects_at(sent, *_CONTAINER, "Privileges", "Seccomp")):
+        messages.append(
+            f"{'.'.join(_CONTAINER)}.Privileges.Seccomp.Profile is not supported: remove it, if "
+            "the service may run with the default profile"
         )
-    return warnings
+    return messages
 
 
 def _ignored_paths(sent: Json) -> Iterator[str]:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from posixpath import normpath
 
 from cluster.api.docker_json.fields import Fields, Json, as_list
+from cluster.api.docker_json.formats import parse_bounded_int
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.templates import check, is_template
 from cluster.volumes.driver import backing, check_driver, check_name
 
+ID_MAX = 2**32 - 2
+"""Highest valid UID or GID. The next value is -1, which means "unchanged" in chown(2)."""
 MODE_MAX = 0o7777
 _INVALID = "rpc error: code = InvalidArgument desc = "
 _PRIVATE = ("private", "rprivate")
@@ -139,19 +142,37 @@ def _tmpfs(mount: Fields, source: str, target: str) -> Mount:
     if source:
         raise InvalidArgumentError("invalid tmpfs source, source must be empty")
     options = mount.fields("TmpfsOptions")
-    flags = as_list(options.raw().get("Options") or [])
-    if flags is None or any(flag not in (["exec"], ["noexec"]) for flag in flags):
-        raise InvalidArgumentError(
-            f'invalid {options.path("Options")}: expected [["exec"]] or [["noexec"]]'
-        )
+    flags = _tmpfs_flags(options)
     return Mount(
         MountKind.TMPFS,
         target,
         is_read_only=mount.flag("ReadOnly"),
         size_bytes=options.integer("SizeBytes"),
         mode=options.integer("Mode", maximum=MODE_MAX),
-        is_executable=flags[-1:] == [["exec"]],
+        is_executable=bool(flags["exec"]),
+        uid=flags["uid"],
+        gid=flags["gid"],
     )
+
+
+def _tmpfs_flags(options: Fields) -> dict[str, int]:
+    """Parse `Options`, whose items are `[NAME]` or `[NAME, VALUE]`. A later one overrides."""
+    flags = {"exec": 0, "uid": 0, "gid": 0}
+    items = as_list(options.raw().get("Options") or [])
+    for item in [None] if items is None else items:
+        match as_list(item):
+            case [("exec" | "noexec") as word]:
+                flags["exec"] = int(word == "exec")
+            case [("uid" | "gid") as key, str(text)] if (
+                number := parse_bounded_int(text, ID_MAX)
+            ) is not None:
+                flags[str(key)] = number
+            case _:
+                raise InvalidArgumentError(
+                    f"invalid {options.path('Options')}: expected exec, noexec, or a numeric uid "
+                    'or gid, as in [["exec"], ["uid", "1000"]]'
+                )
+    return flags
 
 
 def mount_view(mount: Mount) -> Json:
@@ -160,6 +181,8 @@ def mount_view(mount: Mount) -> Json:
     if mount.is_read_only:
         view["ReadOnly"] = True
     driver: Json = {"Name": mount.driver, "Options": dict(mount.driver_options)}
+    flags = [["exec"]] if mount.is_executable else []
+    flags += ([key, str(it)] for key, it in (("uid", mount.uid), ("gid", mount.gid)) if it)
     options: Json = {
         "Propagation": mount.propagation,
         "NonRecursive": not mount.is_recursive,
@@ -170,7 +193,7 @@ def mount_view(mount: Mount) -> Json:
         "Subpath": mount.subpath,
         "SizeBytes": mount.size_bytes,
         "Mode": mount.mode,
-        "Options": mount.is_executable and [["exec"]],
+        "Options": flags,
     }
     if given := {key: value for key, value in options.items() if value}:
         view[next(part for part, kind in _PARTS.items() if kind is mount.kind)] = given

@@ -3,7 +3,8 @@
 Docker ignores the case of JSON keys, and clients rely on that: docker-py sends `replicated` for
 `Replicated`. `canonical` changes each known key to Docker's spelling. Any other key is dropped, as
 in Docker, and produces a warning. Such keys are common: dockerode repeats its query parameters in
-the body.
+the body. The exception is a misplaced key that would confine a task or hold its data, which is
+rejected.
 
 Every key that a `read_*` function uses must be listed here. Otherwise, it is dropped before that
 function sees it. The same applies to the keys that Docker defines and that hivewire rejects.
@@ -19,9 +20,17 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 from cluster.api.docker_json.fields import Json, as_list, as_object
+from cluster.model.errors import InvalidArgumentError
 
 WARNINGS_MAX = 10
 _PATH_CHARS_MAX = 200
+_PROTECTIVE_KEYS = frozenset({
+    "binds", "capabilitydrop", "capdrop", "constraints", "limits", "memory", "memorybytes",
+    "mounts", "nanocpus", "networkmode", "nonewprivileges", "pids", "pidslimit", "placement",
+    "privileges", "readonly", "readonlyrootfs", "resources", "seccomp", "securityopt", "tmpfs",
+    "ulimits", "user",
+})  # fmt: skip
+"""The keys of services and containers that confine a task or hold its data, in lowercase."""
 
 
 class KeyTree:
@@ -255,6 +264,20 @@ def unknown_key_warnings(
         f"{path[:_PATH_CHARS_MAX]} is not a known field and has no effect"
         for path in islice(paths, WARNINGS_MAX)
     ]
+
+
+def reject_misplaced_protections(body: Json, keys: KeyTree) -> None:
+    """Reject a protective key that has a value, in a place where it would be dropped.
+
+    Raises:
+        InvalidArgumentError: If there is one.
+    """
+    for path, value in _unknown_keys(body, keys, ""):
+        if value and path.rpartition(".")[2].lower() in _PROTECTIVE_KEYS:
+            raise InvalidArgumentError(
+                f"invalid field {path[:_PATH_CHARS_MAX]}: it has no effect in this place. Move it "
+                "to where the Engine API defines it, or remove it"
+            )
 
 
 def warnings_field(body: Json, keys: KeyTree, others: Iterable[str] = ()) -> Json:

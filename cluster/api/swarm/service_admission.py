@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from cluster.api.admission import retired_secrets
 from cluster.api.admission.egress_checks import running_task_warnings
+from cluster.api.admission.ineffective_settings import check_effects
 from cluster.api.admission.moved_tags import check_moved_tag
 from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.api.admission.service_warnings import rollback_warnings
@@ -157,6 +158,8 @@ async def admit_service(
     now = backend.now()
     service = request.change(snapshot, now).service
     spec = service.spec
+    if not request.is_rollback:
+        check_effects(service, snapshot, backend.engine_info())
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), list(request.peers))
     if stored := snapshot.services.get(service.id):
         if request.is_rollback:

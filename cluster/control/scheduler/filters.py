@@ -18,10 +18,11 @@ from cluster.model.container import is_container_image
 from cluster.model.faults import IMAGE_STORE, TASK_DIRECTORIES, has_hung_disk
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Condition, Feature, can_start_tasks, go_architecture
-from cluster.model.service import PortSpec, publishes_sctp
+from cluster.model.service import PortSpec, Resources, publishes_sctp
 from cluster.model.task import Reason, Task, can_use_ipv6
 from cluster.state.ports import TASK_PORTS, used_ports
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 
 TASKS_PER_NODE_MAX = 250
 """Task limit per node: each task needs an address in the node's /24 gateway subnet."""
@@ -84,6 +85,7 @@ class Filters:
         self._encrypted = {network.id for network in encrypted}
         self._is_ingress_encrypted = any(network.spec.ingress for network in encrypted)
         self._snapshot = snapshot
+        self._can_limit_by_constraints: dict[tuple[str, ...], bool] = {}
         self._shares = RebootShares(snapshot)
         self.host_ports = HostPortChooser(snapshot)
         self._full = frozenset(
@@ -100,6 +102,7 @@ class Filters:
             (_has_platform, "unsupported platform on {nodes}"),
             (partial(_has_feature, Feature.USERS), "`--user` not supported on {nodes}"),
             (partial(_has_feature, Feature.IMAGES), "crun or skopeo not installed on {nodes}"),
+            (self._has_cgroups, "resource limits not supported on {nodes}"),
             (self._has_networks, "networks not supported on {nodes}"),
             (self._has_host_ports, "host-mode port already in use on {nodes}"),
             (self._has_protocols, "SCTP not supported on {nodes}"),
@@ -160,6 +163,33 @@ class Filters:
 
     def _has_disk_space(self, task: Task, candidate: Candidate) -> bool:
         return candidate.node.id not in self._full or candidate.node.id in self.exemptions(task)
+
+    def _has_cgroups(self, task: Task, candidate: Candidate) -> bool:
+        """Keep a task with limits off a node that cannot enforce them, if another node can.
+
+        The managers refuse new limits that only such nodes could get. The exceptions here keep the
+        services running that had their limits before: a replica may stay with its data, and on the
+        node where it has run with the same limits.
+        """
+        node, limits = candidate.node, task.spec.limits
+        if Feature.LIMITS in node.description.features or limits == Resources():
+            return True
+        if not task.slot or not self._can_limit(task.spec.placement.constraints):
+            return True  # it is global or standalone, or no node is better
+        siblings = self._snapshot.tasks.by_service.get(task.service, NO_TASKS).values()
+        return node.id in volume_nodes(self._snapshot, task) or any(
+            (other.slot, other.node, other.spec.limits) == (task.slot, node.id, limits)
+            for other in siblings
+        )
+
+    def _can_limit(self, constraints: tuple[str, ...]) -> bool:
+        """Return whether any node that meets the constraints enforces limits."""
+        if constraints not in self._can_limit_by_constraints:
+            self._can_limit_by_constraints[constraints] = any(
+                Feature.LIMITS in node.description.features and meets(node, constraints)
+                for node in self._snapshot.nodes.values()
+            )
+        return self._can_limit_by_constraints[constraints]
 
     def _has_networks(self, task: Task, candidate: Candidate) -> bool:
         is_encrypted = {attachment.network in self._encrypted for attachment in task.attachments}

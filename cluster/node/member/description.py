@@ -55,6 +55,7 @@ def describe(config: NodeConfig, *, features: frozenset[Feature]) -> EngineInfo:
         api_listen=config.api_listen,
         allows_ui_actions=config.allows_ui_actions,
         encrypts_new_cluster=config.encrypts_new_cluster,
+        is_in_local_cluster=config.registry_relay is not None,
         has_sctp=config.node_namespace is None and has_sctp(),
         has_address_hook=config.address_hook is not None,
         has_acme_dns_hook=config.acme_dns_hook is not None,

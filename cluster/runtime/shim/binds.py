@@ -50,7 +50,7 @@ def stage(mounts: Mounts, files: TaskFiles, directory: str) -> list[str]:
         mounts: The task's mounts, with comma-separated options. `ro` makes a mount read-only. A
             bind mount also accepts `rbind`, `RSLAVE`, `DEV`, and `placeholder=PATH` for a mount
             point that the host lacks. A mount without a source is a tmpfs, and accepts `size`,
-            `mode` (by default 1777) and `exec`.
+            `mode` (by default 1777), `uid`, `gid` and `exec`.
         files: The task's secrets and configs, which may need mount points in a read-only tmpfs.
         directory: Parent directory of the staging paths.
 

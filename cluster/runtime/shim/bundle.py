@@ -260,7 +260,7 @@ def _with_image_modes(mounts: Mounts, root: str) -> Mounts:
     """Replace the option `IMAGE_MODE` with the mode of the target in `root`, if root owns that.
 
     Another owner is a user to which the container switches. That user could not write to the tmpfs
-    with the directory's mode, because a tmpfs cannot be given to it with Docker's `uid` option.
+    with the directory's mode, because a tmpfs belongs to root by default.
     """
     replaced: list[tuple[str, ...]] = []
     for target, source, words, *hidden in mounts:

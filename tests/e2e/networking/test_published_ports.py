@@ -140,6 +140,7 @@ def test_update_restricts_ports_and_hostnames_without_replacing_tasks(layout: La
         f"--label-add=hivewire.port.8086.address={SECOND[1]},{SECOND6[1]}",
         f"--label-add=hivewire.port.8085.from={STRANGER6}",
         f"--label-add=hivewire.https.from={FRIEND},{FRIEND6}",
+        "--label-add=hivewire.port.8080.from=0.0.0.0/0,::/0",  # it bypasses the proxy on purpose
     )  # fmt: skip
     expect(
         neighbor,

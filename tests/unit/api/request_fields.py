@@ -53,7 +53,7 @@ SERVICE = Request(
             for key in ("User", "Role", "Type", "Level")
         },
         f"{_PRIVILEGES}.Seccomp.Mode": Rejected("unconfined"),
-        f"{_PRIVILEGES}.Seccomp.Profile": Warned("e30="),
+        f"{_PRIVILEGES}.Seccomp.Profile": Rejected("e30="),
         f"{_PRIVILEGES}.AppArmor.Mode": Rejected("disabled"),
         f"{_MOUNT}.Consistency": Warned("cached", _BIND),
         f"{_MOUNT}.ImageOptions": Warned({"Subpath": "a"}, _VOLUME),

@@ -113,7 +113,8 @@ class Cluster:
 
     async def _init(self, body: Json) -> Outcome:
         async with serving(MemoryBackend()) as api:
-            outcome, request = await send(api, "/swarm/init", body), read_init(body)
+            outcome = await send(api, "/swarm/init", body)
+            request = read_init(body, encrypts_by_default=False)  # like the fake daemon
             model = replace(request, spec=replace(request.spec, docker=""))
             return replace(outcome, model=model, shown=await api.get("/swarm"))
 

@@ -116,6 +116,7 @@ services:
     volumes_from: [agent]
     healthcheck: {disable: true}
   agent: {image: agent, volumes: ["/e:/e"], deploy: {mode: global, endpoint_mode: dnsrr}}
+  capped: {image: a, cpu_quota: 10000, cpu_period: 50000, platform: linux/arm64/v8}
   debug: {image: debug, profiles: [debug]}
   inline:
     build: {dockerfile_inline: FROM scratch}

@@ -269,7 +269,7 @@ def test_shm_size_becomes_a_tmpfs_unless_the_service_mounts_its_own() -> None:
 
 def test_every_ignored_key_produces_a_note() -> None:
     stack = deploy("services: {a: {image: x, cpu_shares: 2, restart: no, x-mine: 1}}")
-    assert stack.notes == ["cpu_shares (a) is not supported and is ignored"]
+    assert stack.notes == ["cpu_shares (a) is ignored: all tasks have the same CPU weight"]
     assert JsonObject(stack.services[0]).text("TaskTemplate.RestartPolicy.Condition") == "none"
 
 
@@ -319,12 +319,11 @@ def test_network_mode_is_rejected_if_it_cannot_take_effect(keys: str) -> None:
 @pytest.mark.parametrize(
     ("options", "note"),
     [
-        ("roz", "volumes option roz (a) is unknown and is ignored, so the mount is writable"),
-        ("ro,x", "volumes option x (a) is not supported and is ignored"),
+        ("ro,cached", "volumes option cached (a) is not supported and is ignored"),
         ("z", "volumes option z (a) is not supported and is ignored"),
     ],
 )
-def test_unknown_mount_option_gets_a_note(options: str, note: str) -> None:
+def test_harmless_mount_option_gets_a_note(options: str, note: str) -> None:
     assert deploy(f"services: {{a: {{image: x, volumes: ['/a:/a:{options}']}}}}").notes == [note]
 
 

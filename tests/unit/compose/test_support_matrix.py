@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from cluster.compose.reader import read_yaml
+from cluster.compose.rejected import HARMLESS_VALUES, REMEDIES
 from cluster.compose.schema import Schema
 from cluster.compose.tree import ComposeError, plain
 from cluster.model.errors import ClusterError, UnimplementedError
@@ -31,6 +32,13 @@ REJECTED_VALUES: dict[str, object] = {
     "services.*.networks.*.driver_opts": {"a": "b"},
     "services.*.volumes.volume.subpath": "a",
     "secrets.*.driver": "vault",
+    "services.*.blkio_config": {"weight": 10},
+    "services.*.label_file": "a.env",
+    "services.*.models": ["a"],
+    "services.*.post_start": [{"command": "a"}],
+    "services.*.pre_stop": [{"command": "a"}],
+    "services.*.storage_opt": {"size": "1g"},
+    "services.*.volumes.image": {"subpath": "a"},
 }
 
 
@@ -119,7 +127,8 @@ def test_malformed_text_in_any_place_is_accepted_or_gets_a_clear_error() -> None
 
 @pytest.mark.parametrize("path", paths(KeySupport.IGNORED))
 def test_ignored_key_produces_one_note_and_has_no_effect(path: str) -> None:
-    objects, notes = deploy(with_key(path, example(SCHEMAS[path])))
+    value = HARMLESS_VALUES[path][0] if path in HARMLESS_VALUES else example(SCHEMAS[path])
+    objects, notes = deploy(with_key(path, "-1" if path.endswith("memswap_limit") else value))
     assert objects == baseline()[0]
     (note,) = set(notes) - set(baseline()[1])
     assert note.split()[0].rpartition(".")[2] == path.rpartition(".")[2]
@@ -134,6 +143,10 @@ def test_rejected_key_fails_the_deployment(path: str) -> None:
     if path.startswith("services.*.pre_start."):
         with pytest.raises(ComposeError, match=f"{path.rpartition('.')[2]}: not supported"):
             deploy(with_key(path, example(SCHEMAS[path])))
+        return
+    if path in REMEDIES:
+        with pytest.raises(ComposeError, match=f"{path.rpartition('.')[2]}: not supported"):
+            deploy(with_key(path, REJECTED_VALUES.get(path) or example(SCHEMAS[path])))
         return
     with pytest.raises(UnimplementedError):
         deploy(with_key(path, REJECTED_VALUES[path]))

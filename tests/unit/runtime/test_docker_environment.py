@@ -78,6 +78,12 @@ async def test_tmpfs_has_the_mode_of_the_images_directory_for_root(
     assert await harness.run("container", script, user=user, mounts=mounts) == f"{modes}\n"
 
 
+async def test_user_can_write_to_a_private_tmpfs_that_it_owns(harness: Harness) -> None:
+    mounts = (Mount(MountKind.TMPFS, "/t", mode=0o700, uid=1000, gid=70),)
+    script = "echo >/t/file && stat -c '%u %g %a' /t"
+    assert await harness.run("container", script, user="1000", mounts=mounts) == "1000 70 700\n"
+
+
 async def test_user_that_owns_the_images_directory_can_write_to_its_tmpfs(harness: Harness) -> None:
     (harness.root / "cache").mkdir(mode=0o750)
     os.chown(harness.root / "cache", 1000, 1000)

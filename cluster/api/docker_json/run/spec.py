@@ -24,6 +24,7 @@ from cluster.api.docker_json.request_keys import (
     CONTAINER_CREATE,
     CONTAINER_UPDATE,
     canonical,
+    reject_misplaced_protections,
     unknown_key_warnings,
 )
 from cluster.api.docker_json.run.settings import check_restart, check_settings, read_restart
@@ -75,6 +76,7 @@ def read_run(body: Json) -> TaskSpec:
         InvalidArgumentError: If a value is malformed or out of range.
         UnimplementedError: If the request sets an unsupported option, which the message names.
     """
+    reject_misplaced_protections(body, CONTAINER_CREATE)
     config = Fields(canonical(body, CONTAINER_CREATE))
     host = config.fields("HostConfig")
     _reject_unsupported(config, {*_CONFIG, *_CONFIG_READ})

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from aiohttp import web
 
+from cluster.api.admission.ineffective_settings import check_container_limits
 from cluster.api.admission.service_warnings import socket_warnings, trust_warnings
 from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.docker_json.container import container_state
@@ -61,6 +62,7 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     reject_builder(request.query.get("name", ""))
     body = await read_body_untrusted(request)
     spec = read_run(body)
+    check_container_limits(spec, backend.engine_info())
     is_stored = is_container_image(spec.image)
     store = backend.images
     image = await store.disk.perform(store.restore, spec.image) if is_stored else None

@@ -33,11 +33,7 @@ def warning(path: str) -> str:
     [
         (service_spec(Replicas=3), "Replicas"),
         (service_spec(Replicas=0), "Replicas"),
-        (service_spec(TaskTemplate={"ContainerSpec": PROCESS, "User": "1"}), "TaskTemplate.User"),
-        (
-            service_spec(TaskTemplate={"ContainerSpec": PROCESS, "ReadOnly": True}),
-            "TaskTemplate.ReadOnly",
-        ),
+        (service_spec(TaskTemplate={"ContainerSpec": PROCESS, "TTY": True}), "TaskTemplate.TTY"),
         (service_spec(Mode={"Global": {"Replicas": 3}}), "Mode.Global.Replicas"),
         (container(Options={"a": "b"}), "TaskTemplate.ContainerSpec.Options"),
         (

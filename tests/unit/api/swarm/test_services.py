@@ -432,7 +432,8 @@ async def test_limits_produce_warning_when_node_lacks_cgroups(
         )
 
     await backend.propose([without("w1", 5), without("w2", 6)])
-    limited = _task(Resources={"Limits": {"MemoryBytes": 1 << 26}})
+    backend.is_in_local_cluster = True
+    limited = _task(Resources={"Limits": {"MemoryBytes": 1 << 26}}) | {"Mode": {"Global": {}}}
     answer = await api.post("/services/create", limited, 201)
     (warning,) = answer["Warnings"]
     assert "no effect on w1, w2: cgroups are not available" in warning
