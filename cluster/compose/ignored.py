@@ -118,7 +118,7 @@ ADVICE: Mapping[str, str] = {
     "services.*.attach": "a deployment shows no logs",
     "services.*.cgroup": "a container sees only its own cgroups",
     "services.*.cpu_shares": "all tasks have the same CPU weight",
-    "services.*.develop": "it applies only to `docker compose watch`",
+    "services.*.develop": "a deployment does not watch files",
     "services.*.mem_swappiness": "the node's setting applies",
     "services.*.memswap_limit": "a task may use as much swap as its memory limit",
     "services.*.oom_kill_disable": "a task that exceeds its memory limit is killed",

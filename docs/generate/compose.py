@@ -76,11 +76,11 @@ tag has moved since the last deployment, the first matching row applies:
 The deployment fails before its first change in three cases. `--resolve-image changed` then deploys
 with the images that run.
 
-| Case | Reason |
-|---|---|
-| The policies of a tag disagree | Its services would run two versions. |
-| Data keeps a tag without a policy, and a service without data names it too | The tag may be a release, which would reach only some services. |
-| Data keeps a tag without a policy, and nothing else changes | The deployment would succeed without releasing anything. |
+1. The policies of a tag disagree. Its services would run two versions.
+2. Data keeps a tag without a policy, and a service without data names it too. The tag may be a
+   release, which would reach only some services.
+3. Data keeps a tag without a policy, and nothing else changes. The deployment would succeed without
+   releasing anything.
 
 - A service has data of its own if it is [bound to a node](../guides/volumes.md), is not global, and
   does not share its volumes.

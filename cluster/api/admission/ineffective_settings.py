@@ -80,7 +80,7 @@ def _limits_refusal(spec: ServiceSpec, snapshot: Snapshot) -> str:
     bindings = all_bindings(snapshot)
     with_data = {it.node for it in bindings if it.service == spec.name and not it.is_released}
     if bound := [it for it in lacking if it.id in with_data]:
-        return f"{_refusal(bound)}, or move the service's volumes with `hivewire volume move`"
+        return f"{_refusal(bound)}, or run `hivewire volume move VOLUME NODE` first"
     return ""
 
 

@@ -363,13 +363,13 @@ EXAMPLES = (
     ),
     example(files={OVERRIDE: "# empty"}),
     example("environment: [A]", files={".env": "=====\nA=1\n"}),
-    example("volumes: ['/a:/a:r0']"),
     example("environment: ['=x']", "build: {args: ['=x']}"),
     example("env_file: e", files={"e": "A=\u2028'a'\u2028\nB=\x1cb\x1c\nexport =c\n"}),
     example("x-a: {volumes: [[a]]}", "depends_on: [x-b]", top=service("x-b")),
 )
 """Projects with a single feature each."""
 DELIBERATE: Mapping[str, Case] = {
+    "invalid option 'r0'": example("volumes: ['/a:/a:r0']"),
     "hivewire ['a', '&&', 'b']": example("command: a && b"),
     "hivewire ['A=2026-01-01']": example("environment: {A: 2026-01-01}"),
     "'Source': 'app_v'": example("volumes: ['v:/data']", top="volumes: {v: }"),
