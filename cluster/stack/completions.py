@@ -75,10 +75,10 @@ class Completions:
         """
         definitions = self._stack.definitions["service"]
         return frozenset(
-            it
-            for it in self.one_off_tasks
-            if pull_policy(definitions[it]) is not PullPolicy.ALWAYS
-            and not is_needed(self._stack, it)
+            name
+            for name in self.one_off_tasks
+            if pull_policy(definitions[name]) is not PullPolicy.ALWAYS
+            and not is_needed(self._stack, name)
         )
 
     def compared(self, desired: Json) -> Json:

@@ -279,6 +279,17 @@ def certificate(name: str) -> c.PutFile:
 
 
 @virtual
+async def test_stored_request_from_before_level_3_is_rejected_after_it() -> None:
+    """Release 0.5 ordered requests by the cluster's version, and its log must replay as it did."""
+    managers = Managers(level=2)
+    cluster = managers.replica.snapshot().cluster
+    assert cluster is not None
+    await managers.writer()([c.DescribeNode(NODE, node(1, level=3).description, "", 0, "", "")])
+    with pytest.raises(ClusterError, match="out of sequence"):
+        await managers.writer()([site("a"), c.PutCluster(cluster, expect=cluster.meta.version)])
+
+
+@virtual
 async def test_snapshot_at_any_index_gives_the_same_state_as_the_log() -> None:
     managers = Managers(level=2)
     await managers.writer()([service("old")])
