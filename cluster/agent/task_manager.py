@@ -69,6 +69,7 @@ from cluster.model.task import (
     is_restarting,
     is_standalone,
 )
+from cluster.model.task_data import FOUND_DATA, NO_DATA
 from cluster.model.templates import with_hostname
 from cluster.runtime.base import Exec, ExecSpec, Runtime, TaskRuntimeError
 from dataplane.driver import Driver
@@ -253,7 +254,13 @@ class TaskManager:
         """Apply the cluster's node list, keys and settings. May be called before `run`."""
         if _contacts(info) != _contacts(self.node.info):
             self.saver.hurry()  # after a crash, the managers may be found only through these nodes
+        was_level = self.node.info.level if self.node.info else 0
         self.node.info = info
+        # COMPAT(0.6): the reports lacked the tasks' data as long as its nodes were in the cluster.
+        if was_level < FOUND_DATA.level <= info.level:
+            for task_id, status in self._tasks.statuses().items():
+                if status.data != NO_DATA:
+                    self._report(task_id, status)
         self._update_network()
         self._wake_runners()
 

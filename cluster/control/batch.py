@@ -19,7 +19,7 @@ from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
 from cluster.control.standalone import containers as standalone
-from cluster.control.volumes import bindings
+from cluster.control.volumes import bindings, reports
 from cluster.control.volumes import moves as volume_moves
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
@@ -63,6 +63,7 @@ def decide_all(
         lambda state: reaper.orphan_tasks(state, now),
         lambda state: reaper.end_unassigned_tasks(state, now),
         lambda state: standalone.enforce_constraints(state, now),
+        lambda state: reports.review(state, now, rng, services),
         lambda state: bindings.adopt(state, services),
         lambda state: volume_moves.stop_users(state, now, rng),
         lambda state: moves.keep_placed(state, services),

@@ -60,14 +60,14 @@ def _is_displaced_from(snapshot: Snapshot, task: Task, node: Node) -> bool:
         return False
     if not may_be_running(task):
         return False
-    return not (task.slot and is_node_bound(task.spec, service_settings(snapshot, task)))
+    return not (task.slot and is_node_bound(task, service_settings(snapshot, task)))
 
 
 def _is_evacuated(snapshot: Snapshot, task: Task, node: Node) -> bool:
     """Return whether a replica should leave its node because the host is shutting down."""
     if not node.description.is_shutting_down or not may_be_running(task):
         return False
-    return bool(task.slot) and not is_node_bound(task.spec, service_settings(snapshot, task))
+    return bool(task.slot) and not is_node_bound(task, service_settings(snapshot, task))
 
 
 def must_leave(snapshot: Snapshot, task: Task) -> bool:
@@ -230,7 +230,9 @@ class Moves:
         stops_first = spec.update.order is UpdateOrder.STOP_FIRST
         has_predecessor = len(slot.tasks) > 1 or task.history is not None  # orphans are deleted
         has_run = has_predecessor or task.status.state >= TaskState.ASSIGNED
-        return has_run and (stops_first or is_at_most_one(spec.task, spec.settings))
+        return has_run and (
+            stops_first or any(is_at_most_one(it, spec.settings) for it in slot.tasks)
+        )
 
     def _has_timed_out(self, task: Task) -> bool:
         timeout_s = self._service.spec.settings.drain_timeout_s

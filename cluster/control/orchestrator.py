@@ -54,6 +54,7 @@ from cluster.state.https import https_problem
 from cluster.state.ports import can_roll_back
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import has_found_data
 
 CHANGES_MAX = 500
 """Approximate limit on the changes per pass. Remaining services wait for the next pass."""
@@ -242,7 +243,9 @@ def _replicated_layout(
     spec = service.spec
     # Stateful slots are not interchangeable, so scaling must not depend on which ones are running.
     is_stateful = not spec.mode.is_job and (
-        is_node_bound(spec.task, spec.settings) or is_at_most_one(spec.task, spec.settings)
+        is_node_bound(spec.task, spec.settings)
+        or is_at_most_one(spec.task, spec.settings)
+        or (len(kept) != replicas and has_found_data(context.snapshot, spec))
     )
     if len(kept) > replicas:
         kept = (kept if is_stateful else _best_first(kept, context.eligible))[:replicas]
@@ -307,7 +310,7 @@ def _global_layout(
         if node.id not in usable:
             if not updates.moves.keeps_global_task(slot.predecessor or slot.newest):
                 changes += updates.stop_older(slot) + updates.stop_unless_ended(slot.newest)
-        elif _takes_new_tasks(node) or _is_bound_to_paused_node(service, node):
+        elif _takes_new_tasks(node) or _is_bound_to_paused_node(service, slot, node):
             active.append(slot)
         elif node.state is NodeState.DISCONNECTED or node.description.is_shutting_down:
             deferred.append(slot)
@@ -315,8 +318,9 @@ def _global_layout(
     return _Layout(active, vacant[:CHANGES_MAX], changes, deferred)
 
 
-def _is_bound_to_paused_node(service: Service, node: Node) -> bool:
-    return takes_bound_tasks(node) and is_node_bound(service.spec.task, service.spec.settings)
+def _is_bound_to_paused_node(service: Service, slot: Slot, node: Node) -> bool:
+    tasks = (service.spec.task, *slot.tasks)
+    return takes_bound_tasks(node) and any(is_node_bound(it, service.spec.settings) for it in tasks)
 
 
 def _takes_new_tasks(node: Node) -> bool:

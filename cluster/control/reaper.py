@@ -38,6 +38,7 @@ from cluster.model.node import Node, NodeState
 from cluster.model.service import Service, ServiceMode
 from cluster.model.standalone import RestartMode
 from cluster.model.task import STABLE_RUN_S, Task, TaskState, TaskStatus, is_ended, is_standalone
+from cluster.model.volume import mounts_of
 from cluster.state.apply import apply
 from cluster.state.changes import Change, DeleteTask, ReportStatus
 from cluster.state.guests import is_attached
@@ -198,7 +199,7 @@ def _failures_of_removed_replicas(
         original = snapshot.tasks.get(task.replaces) if task.replaces else None
         is_canceled_replacement = original is not None and original.desired_state < TaskState.REMOVE
         # A task with mounts would keep its volumes in use, although a scale-down must free them.
-        return task.node in snapshot.nodes and not (task.spec.mounts or is_canceled_replacement)
+        return task.node in snapshot.nodes and not (mounts_of(task) or is_canceled_replacement)
 
     crashed = (task for task in tasks if is_discarded(task) and _has_crashed(task))
     kept: set[TaskId] = set()

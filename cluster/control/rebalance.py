@@ -21,6 +21,7 @@ from cluster.model.task import Task
 from cluster.model.volume import is_node_bound, local_mounts
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import has_found_data
 
 MOVES_MAX = 500
 """Maximum number of moves in one plan, which is stored in the service object."""
@@ -28,12 +29,11 @@ MOVES_MAX = 500
 _Group = tuple[str, ...]
 
 
-def is_pinned(service: Service) -> bool:
+def is_pinned(snapshot: Snapshot, service: Service) -> bool:
     """Return whether a service must stay with its local volumes, and so cannot be rebalanced."""
     task, settings = service.spec.task, service.spec.settings
-    return is_node_bound(task, settings) or (
-        follows_volumes(service) and bool(local_mounts(task, settings))
-    )
+    follows = follows_volumes(service) and bool(local_mounts(task, settings))
+    return follows or is_node_bound(task, settings) or has_found_data(snapshot, service.spec)
 
 
 def plan(snapshot: Snapshot, service: Service, now: float) -> dict[TaskId, NodeId]:
@@ -44,7 +44,7 @@ def plan(snapshot: Snapshot, service: Service, now: float) -> dict[TaskId, NodeI
         service: A service that is not being updated.
         now: Unix time in seconds.
     """
-    if is_pinned(service):
+    if is_pinned(snapshot, service):
         return {}
     spread = _Spread(snapshot, service)
     movable = defaultdict[NodeId, list[Task]](list)

@@ -44,7 +44,7 @@ class RebootShares:
         if not node.description.has_just_rebooted or service is None or not task.slot:
             return math.inf
         # A bound replica cannot go elsewhere, and an update fails if its task stays pending.
-        if is_node_bound(task.spec, service.spec.settings) or is_updating(service):
+        if is_node_bound(task, service.spec.settings) or is_updating(service):
             return math.inf
         constraints = task.spec.placement.constraints
         key = (service.id, constraints)

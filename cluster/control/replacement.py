@@ -44,6 +44,7 @@ from cluster.model.task import Task, TaskState
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.changes import Change, PutTask
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import service_settings
 
 
 def delay_s(snapshot: Snapshot, service: Service) -> float:
@@ -174,7 +175,8 @@ class Replacements:
         spec, absence = self._service.spec, node.absence
         if absence is None or node.spec.availability is Availability.DRAIN or spec.mode.is_global:
             return True
-        if is_node_bound(task.spec, spec.settings) or is_at_most_one(task.spec, spec.settings):
+        settings = service_settings(self._snapshot, task)
+        if is_node_bound(task, settings) or is_at_most_one(task, settings):
             return True  # the replacement stays pending, and its status names the node
         is_disposable = not spec.mode.is_job and not _has_writable_mounts(task)
         if is_disposable and task.status.state is TaskState.ASSIGNED:

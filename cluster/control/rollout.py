@@ -211,8 +211,11 @@ class Rollout:
         started = [it for it in slot.tasks[:-1] if it.serving_since or is_interruption(it.status)]
         if not started:
             return None
-        task, settings = self._service.spec.task, self._service.spec.settings
-        is_tied = is_node_bound(task, settings) or is_at_most_one(task, settings)
+        settings = self._service.spec.settings
+        is_tied = any(
+            is_node_bound(it, settings) or is_at_most_one(it, settings)
+            for it in (self._service.spec.task, started[-1])
+        )
         return started[-1].node if is_tied or is_interruption(started[-1].status) else None
 
     def _failure(self, slot: Slot) -> Task | None:

@@ -60,7 +60,6 @@ from cluster.model.service import (
     RestartCondition,
     Service,
     ServiceMode,
-    TaskSpec,
     UpdateOrder,
 )
 from cluster.model.task import (
@@ -75,7 +74,7 @@ from cluster.model.task import (
 from cluster.model.volume import is_at_most_one
 from cluster.state.changes import Change, PutTask, SetDesiredState
 from cluster.state.snapshot import Snapshot
-from cluster.state.volumes import may_be_running
+from cluster.state.volumes import may_be_running, service_settings
 
 RETRY_S = 5.0
 """Delay before a failed replacement task is created again, regardless of the restart policy."""
@@ -256,7 +255,7 @@ class SlotUpdates:
         old = next((it for it in slot.tasks if it.id == task.standby_for), None)
         if old is not None and may_be_running(old) and not self._eligible.is_lost(old):
             return SlotAction.STOPPING
-        if self._is_at_most_one(task.spec) and is_slot_in_use(self._snapshot, task):
+        if self._is_at_most_one(task) and is_slot_in_use(self._snapshot, task):
             # The scheduler holds the replacement back, and reports the reason in its status.
             return SlotAction.REPLACE
         lacks_addresses = bool(task.spec.networks) and not task.attachments  # see `allocator`
@@ -272,8 +271,8 @@ class SlotUpdates:
             is_live(task) and not self._eligible.is_lost(task) and not self.moves.should_move(task)
         )
 
-    def _is_at_most_one(self, *specs: TaskSpec) -> bool:
-        return any(is_at_most_one(spec, self._service.spec.settings) for spec in specs)
+    def _is_at_most_one(self, *tasks: Task) -> bool:
+        return any(is_at_most_one(it, service_settings(self._snapshot, it)) for it in tasks)
 
     def _after_end(self, slot: Slot) -> SlotAction:
         """Return the action for a slot whose newest task has terminated or is lost."""
@@ -390,7 +389,7 @@ class SlotUpdates:
         if self.moves.is_overdue(old):
             return (new,) if self._can_take_over(new) else (old,)
         # Without a standby, an at-most-one label was set during a start-first update.
-        is_due = self._is_prepared(new) if new.standby_for else self._is_at_most_one(new.spec)
+        is_due = self._is_prepared(new) if new.standby_for else self._is_at_most_one(new)
         return (new,) if is_due else (old, new)
 
     def _is_canceled(self, old: Task, new: Task) -> bool:
@@ -446,7 +445,7 @@ class SlotUpdates:
         if is_move:
             new = replace(new, moved_from=old.id)
         config = self._service.spec.update if is_move else config_of(self._service)
-        may_overlap = is_serving(old) and not self._is_at_most_one(old.spec, new.spec)
+        may_overlap = is_serving(old) and not self._is_at_most_one(old, new)
         if config.order is UpdateOrder.START_FIRST and may_overlap:
             return PutTask(new)
         return PutTask(replace(new, desired_state=TaskState.READY, standby_for=old.id))

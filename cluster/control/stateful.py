@@ -44,6 +44,7 @@ from cluster.model.volume import (
     is_at_most_one,
     local_mounts,
     mounted_volumes,
+    mounts_of,
     volume_name,
     written_volumes,
 )
@@ -103,7 +104,7 @@ def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
     follows = follows_volumes(snapshot.services.get(task.service))
     return {
         binding.node
-        for mount in local_mounts(task.spec, service_settings(snapshot, task))
+        for mount in local_mounts(task, service_settings(snapshot, task))
         for binding in bindings_of(snapshot, volume_name(task, mount))
         if follows or binding.slot == task.slot
     }
@@ -144,9 +145,9 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
     For example, a stack may start its backup service before its database. If the database is then
     scheduled on another node, the backup task is left with an empty volume.
     """
-    if not task.spec.mounts or not follows_volumes(snapshot.services.get(task.service)):
+    if not mounts_of(task) or not follows_volumes(snapshot.services.get(task.service)):
         return False
-    for mount in local_mounts(task.spec, service_settings(snapshot, task)):
+    for mount in local_mounts(task, service_settings(snapshot, task)):
         if mount.is_read_only:
             holders = {it.node for it in bindings_of(snapshot, volume_name(task, mount))}
             if holders and task.node not in holders:
@@ -175,7 +176,7 @@ class StatefulPlacement:
     def restriction(self, task: Task) -> Restriction | None:
         """Return the nodes to which a pending task is limited, or None if there is no limit."""
         bound = self._binding_restriction(task)
-        if not task.spec.mounts:
+        if not mounts_of(task):
             return bound
         if volume := self._moving_volume(task, bound):
             return Restriction(frozenset(), f"volume {volume} is being moved")
@@ -237,7 +238,7 @@ class StatefulPlacement:
     def _sibling_nodes(self, task: Task) -> set[NodeId]:
         """Return the nodes on which an at-most-one task would write to another replica's volume."""
         settings = service_settings(self._snapshot, task)
-        if not is_at_most_one(task.spec, settings):
+        if not is_at_most_one(task, settings):
             return set()
         replicas = self._replicas.get(task.service_name, 0)
         nodes: set[NodeId] = set()
@@ -265,15 +266,15 @@ class StatefulPlacement:
     def _binding_restriction(self, task: Task) -> Restriction | None:
         """Limit a task to the nodes that have all of its volumes, or to none while it must wait."""
         settings = service_settings(self._snapshot, task)
-        is_exclusive = is_at_most_one(task.spec, settings)
-        if is_standalone(task) or not (task.spec.mounts or is_exclusive):
+        is_exclusive = is_at_most_one(task, settings)
+        if is_standalone(task) or not (mounts_of(task) or is_exclusive):
             return None
         nodes: frozenset[NodeId] | None = None  # any node
         locations: set[str] = set()
         if task.node is not None:
             nodes = frozenset({task.node})
         else:
-            for mount in local_mounts(task.spec, settings):
+            for mount in local_mounts(task, settings):
                 if bindings := self._required(task, mount):
                     holders = frozenset(binding.node for binding in bindings)
                     nodes = holders if nodes is None else nodes & holders
@@ -303,7 +304,7 @@ class StatefulPlacement:
         volume was moved, or else the node of the volumes in the label `hivewire.near-volumes`, or
         else a node on which other tasks already mount the volume read-only.
         """
-        if task.node is not None or not task.spec.mounts:
+        if task.node is not None or not mounts_of(task):
             return None
         allowed = self._nodes if restriction is None else restriction.nodes
         if len(allowed) <= 1:

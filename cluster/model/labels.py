@@ -296,10 +296,10 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         Label(
             NODE_BOUND_LABEL,
             BOOLEAN,
-            "Keeps each replica on the node that holds its data. With `true`, writable bind "
-            "mounts also bind a replica. With `false`, a replica may start on another node "
-            "without its data.",
-            default="Bound by writable local named volumes",
+            "Keeps each replica on the node that holds its data. With `true`, every writable "
+            "bind mount binds a replica, whatever its source. With `false`, a replica may start on "
+            "another node without its data, and each task gets new anonymous volumes.",
+            default="Bound by writable local volumes and host directories",
         ),
     ] = None
     """None leaves it to the task's mounts. Use `volume.is_node_bound` for the result."""
@@ -309,7 +309,8 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             AT_MOST_ONE_LABEL,
             BOOLEAN,
             "Prevents two tasks of the same replica from running at the same time.",
-            default="`true` for node-bound services without shared volumes, otherwise `false`",
+            default="`true` for node-bound services without shared volumes, and for a single "
+            "replica that writes to a network file system",
         ),
     ] = None
     """None leaves it to the task's mounts. Use `volume.is_at_most_one` for the result."""

@@ -12,10 +12,11 @@ from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, new_id
 from cluster.model.labels import READINESS, ServiceSettings
-from cluster.model.protocol_level import Since
+from cluster.model.protocol_level import Since, without_newer_fields
 from cluster.model.service import PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
 from cluster.model.syntax.text import printable
+from cluster.model.task_data import FOUND_DATA, NO_DATA, TaskData, sanitized
 
 SHORT_ID_LENGTH = 12
 STATUS_TEXT_LENGTH_MAX = 1024
@@ -226,10 +227,13 @@ class TaskStatus:
     """The result of `hivewire.ready`, or `UNCHECKED` before the first. A flapping one lags."""
     ready_error: Annotated[str, READINESS] = ""
     """A summary of that command's output, if it has failed. This is normal for a standby."""
+    data: Annotated[TaskData, FOUND_DATA] = NO_DATA
+    """The storage that the task's node has found. Decisions follow `Task.data`, not this."""
 
 
 def status_for_level(status: TaskStatus, level: int) -> TaskStatus:
-    """Return a status without its reason, if that needs a higher protocol level than `level`."""
+    """Return a status without the parts that need a higher protocol level than `level`."""
+    status = without_newer_fields(status, level)
     since = status.reason.since
     return replace(status, reason=Reason.NONE) if since and since.level > level else status
 
@@ -343,6 +347,10 @@ class Task:
     """The restarts of the slot up to this task's creation. See `restart_count`."""
     kept_hostname: Annotated[str, KEPT_HOSTNAMES] = ""
     """The `VolumeBinding.hostname` of the replica when the task was assigned, if it has one."""
+    data: Annotated[TaskData, FOUND_DATA] = NO_DATA
+    """The data of the replica's earlier tasks, and the accepted part of `status.data`."""
+    is_data_reviewed: Annotated[bool, FOUND_DATA] = False
+    """Whether the managers have decided on `status.data`, even if they have accepted none of it."""
 
 
 def restart_count(task: Task) -> int:
@@ -383,6 +391,7 @@ def sanitized_status(status: TaskStatus) -> TaskStatus:
         attempts=tuple(
             min(max(0.0, at), TIMESTAMP_S_MAX) for at in status.attempts[-ATTEMPTS_RECORDED_MAX:]
         ),
+        data=sanitized(status.data),
     )
     return status if safe == status else safe
 

@@ -11,16 +11,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from posixpath import normpath
 from typing import Annotated
+
+from msgspec import structs
 
 from cluster.model.container import Mount, MountKind, is_engine_socket
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import NodeId
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, ServiceSettings
 from cluster.model.protocol_level import Since
 from cluster.model.service import ServiceMode, TaskSpec
+from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.task import KEPT_HOSTNAMES, Task, is_standalone
+from cluster.model.task_data import FOUND_DATA, TaskData
 from cluster.model.templates import expand, is_template, values_of
 
 RESTORED = "(restored)"
@@ -71,6 +77,8 @@ class VolumeBinding:
 
     A deployment that creates the service again can then give the data the same version.
     """
+    target: Annotated[str, FOUND_DATA] = ""
+    """For an anonymous volume, the path at which the replica's tasks mount it."""
 
     @property
     def owner(self) -> str:
@@ -101,39 +109,96 @@ class VolumeMove:
     """Whether the data comes from an export. The source may then be removed, or be the target."""
 
 
-def local_mounts(spec: TaskSpec, settings: ServiceSettings) -> list[Mount]:
+def mounts_of(task: Task) -> tuple[Mount, ...]:
+    """Return the mounts of a task's spec, and its replica's anonymous volumes under their names."""
+    if not task.data.volumes:
+        return task.spec.mounts
+    mounts = {normpath(expand_path(task, it.target)): it for it in task.spec.mounts}
+    for target, name in mountable(task, task.data).volumes:
+        anonymous = mounts.get(target, Mount(MountKind.VOLUME, target))
+        labels = dict(anonymous.labels)
+        if stack := task.service_labels.get(STACK_LABEL):
+            labels[STACK_LABEL] = stack
+        mounts[target] = structs.replace(anonymous, source=name, labels=tuple(labels.items()))
+    return tuple(mounts.values())
+
+
+def mountable(task: Task, data: TaskData) -> TaskData:
+    """Return the part of `data` for which a task's spec has a place.
+
+    An anonymous volume has none if the spec mounts something else at its target, such as a tmpfs,
+    or a named volume above it.
+    """
+    mounts = task.spec.mounts
+    by_target = {normpath(expand_path(task, it.target)): it for it in mounts}
+
+    def has_place(target: str) -> bool:
+        if target in by_target:
+            return is_anonymous_storage(by_target[target])
+        return enclosing_volume(target, mounts) is None
+
+    paths = {volume_name(task, it) for it in mounts if it.kind is MountKind.BIND}
+    return TaskData(
+        tuple((target, name) for target, name in data.volumes if has_place(target)),
+        tuple(it for it in data.directories if it in paths),
+        data.is_on_network and any(it.source and not it.is_read_only for it in mounts),
+    )
+
+
+def data_of_binding(binding: VolumeBinding) -> TaskData:
+    """Return what a binding tells a task of its replica, besides the task's spec."""
+    if binding.target:
+        return TaskData(volumes=((binding.target, binding.volume),))
+    return TaskData(directories=(binding.volume,) if binding.volume.startswith("/") else ())
+
+
+def is_anonymous_storage(mount: Mount) -> bool:
+    """Return whether a mount is a writable anonymous volume on the node's own disk."""
+    is_anonymous = mount.kind is MountKind.VOLUME and not mount.source
+    return is_anonymous and not mount.is_read_only and not mount.driver_options
+
+
+def writes_to_host(mount: Mount) -> bool:
+    """Return whether a mount is a writable bind mount, other than of the API socket."""
+    return mount.kind is MountKind.BIND and not mount.is_read_only and not is_engine_socket(mount)
+
+
+def local_mounts(task: Task | TaskSpec, settings: ServiceSettings) -> list[Mount]:
     """Return the mounts whose data outlives the task and exists only on its node.
 
     Args:
-        spec: The task spec.
+        task: The task. A mere spec does not show the storage that only a node can find.
         settings: The settings of its service.
     """
     if settings.node_bound is False:
         return []
-    return [
-        mount
-        for mount in spec.mounts
-        if _is_local_storage(mount, includes_bind_mounts=settings.node_bound is True)
-        and not _is_per_task(mount.source)
-    ]
+
+    def is_local(mount: Mount) -> bool:
+        if mount.kind is not MountKind.BIND:
+            return mount.kind is MountKind.VOLUME and is_node_directory(dict(mount.driver_options))
+        if settings.node_bound:
+            return not is_engine_socket(mount)
+        return isinstance(task, Task) and volume_name(task, mount) in task.data.directories
+
+    mounts = mounts_of(task) if isinstance(task, Task) else task.mounts
+    return [it for it in mounts if is_local(it) and not _is_per_task(it.source)]
 
 
-def is_node_bound(spec: TaskSpec, settings: ServiceSettings) -> bool:
+def is_node_bound(task: Task | TaskSpec, settings: ServiceSettings) -> bool:
     """Return whether a task writes to node-local storage, so its replica must stay on one node.
 
-    Args:
-        spec: The task spec.
-        settings: The settings of its service.
+    See `local_mounts` for the arguments.
     """
-    return bool(spec.mounts) and any(not it.is_read_only for it in local_mounts(spec, settings))
+    mounts = mounts_of(task) if isinstance(task, Task) else task.mounts
+    return bool(mounts) and any(not it.is_read_only for it in local_mounts(task, settings))
 
 
-def has_own_data(spec: TaskSpec, settings: ServiceSettings) -> bool:
-    """Return whether each replica with this spec writes to local storage that it does not share.
+def has_own_data(task: Task | TaskSpec, settings: ServiceSettings) -> bool:
+    """Return whether a task writes to local storage that it does not share.
 
     Unless its service is global, such a replica `keeps_identity`.
     """
-    return is_node_bound(spec, settings) and not settings.shares_volumes
+    return is_node_bound(task, settings) and not settings.shares_volumes
 
 
 def keeps_identity(task: Task, settings: ServiceSettings) -> bool:
@@ -145,7 +210,7 @@ def keeps_identity(task: Task, settings: ServiceSettings) -> bool:
         task: The task.
         settings: The settings of its service.
     """
-    return bool(task.slot) and has_own_data(task.spec, settings)
+    return bool(task.slot) and has_own_data(task, settings)
 
 
 def unbound_paths(spec: TaskSpec, settings: ServiceSettings) -> list[str]:
@@ -163,7 +228,7 @@ def is_system_path(path: str) -> bool:
     return _NOT_DATA.fullmatch(path) is not None
 
 
-def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
+def is_at_most_one(task: Task | TaskSpec, settings: ServiceSettings) -> bool:
     """Return whether a task must never run at the same time as another task of the same replica.
 
     This is the default for tasks that write to a local volume, unless the replicas share it. The
@@ -171,7 +236,19 @@ def is_at_most_one(spec: TaskSpec, settings: ServiceSettings) -> bool:
     """
     if settings.at_most_one is not None:
         return settings.at_most_one
-    return has_own_data(spec, settings)
+    return has_own_data(task, settings)
+
+
+def settings_of_only_replica(task: Task, settings: ServiceSettings) -> ServiceSettings:
+    """Return the settings for the task of a service that has one replica.
+
+    On a network file system, it is at-most-one by default. Nothing shows that the program can share
+    its files, and a node that seems to be down may still be writing to them.
+    """
+    if settings.at_most_one is not None or settings.shares_volumes:
+        return settings
+    is_remote = task.data.is_on_network or any(map(_writes_to_server, task.spec.mounts))
+    return replace(settings, at_most_one=True) if is_remote else settings
 
 
 def exclusive_sources(spec: TaskSpec, settings: ServiceSettings) -> set[str]:
@@ -200,13 +277,13 @@ def expand_path(task: Task, text: str) -> str:
 
 def mounted_volumes(task: Task) -> set[str]:
     """Return the names of all named volumes that a task mounts, whether or not they are local."""
-    mounts = (it for it in task.spec.mounts if it.kind is MountKind.VOLUME and it.source)
+    mounts = (it for it in mounts_of(task) if it.kind is MountKind.VOLUME and it.source)
     return {volume_name(task, it) for it in mounts}
 
 
 def written_volumes(task: Task, settings: ServiceSettings) -> list[str]:
     """Return the sorted names of the local volumes that a task can write to."""
-    mounts = local_mounts(task.spec, settings)
+    mounts = local_mounts(task, settings)
     return sorted({volume_name(task, mount) for mount in mounts if not mount.is_read_only})
 
 
@@ -229,10 +306,12 @@ def check_shared_volumes(spec: TaskSpec, settings: ServiceSettings, mode: Servic
     Raises:
         InvalidArgumentError: If the service is global, or has no local volume to share.
     """
-    if settings.shares_volumes and (mode.is_global or not local_mounts(spec, settings)):
+    may_bind = settings.node_bound is not False and any(map(writes_to_host, spec.mounts))
+    has_storage = may_bind or bool(local_mounts(spec, settings))
+    if settings.shares_volumes and (mode.is_global or not has_storage):
         raise InvalidArgumentError(
             f"invalid label {SHARED_VOLUMES_LABEL} 'true': expected a replicated service with a "
-            f"local named volume, or with a bind mount and {NODE_BOUND_LABEL}=true"
+            "local named volume or a writable bind mount"
         )
 
 
@@ -242,10 +321,12 @@ def is_node_directory(driver_options: Mapping[str, object]) -> bool:
     return not driver_options or not {"bind", "rbind"}.isdisjoint(flags)
 
 
-def _is_local_storage(mount: Mount, *, includes_bind_mounts: bool) -> bool:
-    if mount.kind is MountKind.BIND:
-        return includes_bind_mounts and not is_engine_socket(mount)
-    return mount.kind is MountKind.VOLUME and is_node_directory(dict(mount.driver_options))
+def _writes_to_server(mount: Mount) -> bool:
+    """Return whether a mount is a writable NFS or CIFS volume."""
+    options = dict(mount.driver_options)
+    is_read_only = mount.is_read_only or "ro" in options.get("o", "").split(",")
+    is_in_memory = options.get("type", "").lower() == "tmpfs"
+    return not (is_node_directory(options) or is_in_memory or is_read_only)
 
 
 def _is_per_task(source: str) -> bool:

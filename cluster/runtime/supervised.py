@@ -61,6 +61,7 @@ from cluster.model.container import (
 )
 from cluster.model.errors import ClusterError
 from cluster.model.task import OUT_OF_MEMORY
+from cluster.model.task_data import NO_DATA, TaskData
 from cluster.runtime import eviction, prepare, restart
 from cluster.runtime.base import (
     AwaitsStorageError,
@@ -324,6 +325,33 @@ class SupervisedRuntime:
             finally:
                 self._launching.discard(run_spec.task_id)
         return shim_pid(directory)
+
+    async def find_data(self, run_spec: RunSpec) -> TaskData:
+        """Return the storage that a task's spec does not name. See `Runtime.find_data`."""
+        if self._mounts is None:
+            return NO_DATA
+        declared: tuple[str, ...] = ()
+        try:
+            if run_spec.task_id in self._standbys:  # any other task already has its volumes
+                directory = self._task_directory(run_spec.task_id)
+                declared = self._driver_for(run_spec).files(run_spec, directory).volumes
+            return await self._mounts.find_data(_mount_request(run_spec), declared)
+        except (ClusterError, OSError) as error:
+            raise TaskRuntimeError(f"failed to inspect the task's mounts: {error}") from error
+
+    async def keep_data(self, run_spec: RunSpec) -> None:
+        """Protect the data that a task's replica has been bound to. See `Runtime.keep_data`."""
+        if self._mounts is None:
+            return
+        try:
+            await self._mounts.keep(_mount_request(run_spec))
+            if self.pid(run_spec.task_id):
+                await self._mounts.resume(_mount_request(run_spec))
+        except (ClusterError, OSError) as error:
+            raise TaskRuntimeError(f"failed to keep the task's volumes: {error}") from error
+        finally:
+            if not self.pid(run_spec.task_id):
+                self._mounts.end(run_spec.task_id)
 
     async def resume(self, run_spec: RunSpec) -> None:
         """Renew a running task's API socket and its record of the image. See `Runtime.resume`.
@@ -764,7 +792,12 @@ class SupervisedRuntime:
 
 def _mount_request(run_spec: RunSpec) -> MountRequest:
     return MountRequest(
-        run_spec.task_id, run_spec.mounts, run_spec.slot, run_spec.bound_targets, run_spec.stack
+        run_spec.task_id,
+        run_spec.mounts,
+        run_spec.slot,
+        run_spec.bound_targets,
+        run_spec.stack,
+        run_spec.kept_volumes,
     )
 
 

@@ -223,6 +223,8 @@ class SnapshotDraft:
                 self._merge_task(change)
             case c.SetPlacement():
                 self._set_placement(change)
+            case c.SetTaskData():
+                self._set_task_data(change)
             case c.ConnectTask() | c.AttachTask() | c.DisconnectTask():
                 self._change_networks(change)
             case c.ChangeContainer() | c.RequestRun() | c.BeginRun():
@@ -543,6 +545,11 @@ class SnapshotDraft:
         if (task := self._tasks.get(change.id)) is not None:
             spec, meta = replace(task.spec, placement=change.placement), self._stamp(task.meta)
             self._tasks.put(replace(task, spec=spec, spec_version=change.spec_version, meta=meta))
+
+    def _set_task_data(self, change: c.SetTaskData) -> None:
+        if (task := self._tasks.get(change.id)) is not None:
+            task = replace(task, data=change.data, is_data_reviewed=change.is_reviewed)
+            self._tasks.put(replace(task, meta=self._stamp(task.meta)))
 
     def _change_networks(self, change: c.ConnectTask | c.AttachTask | c.DisconnectTask) -> None:
         if (task := self._tasks.get(change.id)) is not None:

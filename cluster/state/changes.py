@@ -39,6 +39,7 @@ from cluster.model.service import (
 )
 from cluster.model.standalone import ContainerRestart
 from cluster.model.task import KEPT_HOSTNAMES, Attachment, Task, TaskState, TaskStatus
+from cluster.model.task_data import FOUND_DATA, TaskData
 from cluster.model.volume import VolumeBinding, VolumeMove
 
 PREMISES = Since(2, "checks of delayed changes")
@@ -290,6 +291,16 @@ class SetPlacement:
     id: TaskId
     placement: Placement
     spec_version: int
+
+
+@dataclass(frozen=True, slots=True)
+class SetTaskData:
+    """Replace a task's `data` and `is_data_reviewed`."""
+
+    since = FOUND_DATA
+    id: TaskId
+    data: TaskData
+    is_reviewed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -556,7 +567,7 @@ Change = (
     | ConnectTask | AttachTask | DisconnectTask | ChangeContainer | RequestRun | BeginRun
     | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
     | ExpectUser | ExpectVolume | ExpectSpecs | SetTurn
-    | SetOutage
+    | SetOutage | SetTaskData
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -569,6 +580,6 @@ CHANGES: tuple[type[Change], ...] = (
     ConnectTask, AttachTask, DisconnectTask, ChangeContainer, RequestRun, BeginRun,
     SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
     ExpectUser, ExpectVolume, ExpectSpecs, SetTurn,
-    SetOutage,
+    SetOutage, SetTaskData,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

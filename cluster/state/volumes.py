@@ -8,8 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.model.labels import ServiceSettings
+from cluster.model.service import ServiceMode, ServiceSpec
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
-from cluster.model.volume import VolumeBinding, is_at_most_one
+from cluster.model.volume import (
+    VolumeBinding,
+    is_at_most_one,
+    settings_of_only_replica,
+    writes_to_host,
+)
 from cluster.state.snapshot import Snapshot
 
 
@@ -36,7 +42,28 @@ def service_settings(snapshot: Snapshot, task: Task) -> ServiceSettings:
     If the service was deleted, return the copy of its settings that is stored in the task.
     """
     service = snapshot.services.get(task.service)
-    return task.service_settings if service is None else service.spec.settings
+    if service is None:
+        # Its count of replicas is gone, so the first one may have been the only one.
+        settings = task.service_settings
+        return settings_of_only_replica(task, settings) if task.slot == 1 else settings
+    spec = service.spec
+    if task.spec.mounts and spec.mode is ServiceMode.REPLICATED and spec.replicas <= 1:
+        return settings_of_only_replica(task, spec.settings)
+    return spec.settings
+
+
+def has_found_data(snapshot: Snapshot, spec: ServiceSpec) -> bool:
+    """Return whether a replica is bound to data that its spec alone does not reveal.
+
+    That is an anonymous volume, or a host directory that the spec mounts.
+    """
+    if spec.settings.node_bound is False:
+        return False
+    mounts_host = any(map(writes_to_host, spec.task.mounts))
+    return any(
+        it.service == spec.name and (it.target or (mounts_host and it.volume.startswith("/")))
+        for it in all_bindings(snapshot)
+    )
 
 
 def may_be_running(task: Task) -> bool:
@@ -50,4 +77,4 @@ def needs_confirmed_stop(snapshot: Snapshot, task: Task) -> bool:
 
     This applies if the task may still be running, and its replica must never run twice at once.
     """
-    return may_be_running(task) and is_at_most_one(task.spec, service_settings(snapshot, task))
+    return may_be_running(task) and is_at_most_one(task, service_settings(snapshot, task))

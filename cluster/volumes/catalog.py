@@ -283,6 +283,22 @@ class Catalog:
         if slots != previous:
             self.save()
 
+    def keep(self, labels: Mapping[str, Mapping[str, str]]) -> None:
+        """Turn anonymous volumes into named ones, which neither a task's removal nor prune deletes.
+
+        Args:
+            labels: The labels that each volume gets in place of `ANONYMOUS`, by its name.
+        """
+        self._load()
+        found = (self._volumes[it] for it in labels if it in self._volumes)
+        anonymous = [it for it in found if ANONYMOUS in it.labels]
+        for volume in anonymous:
+            self._disown(volume.name)
+            self._expected.add(volume.name)
+            self._volumes[volume.name] = replace(volume, labels=dict(labels[volume.name]))
+        if anonymous:
+            self.save()
+
     def retain(self, tasks: Sequence[Task]) -> None:
         """Label the volumes that `volumes_to_retain` selects, and exempt them from deletion."""
         self._load()

@@ -31,9 +31,11 @@ from cluster.model.container import (
 )
 from cluster.model.errors import ForbiddenError, MissingSourceError
 from cluster.model.stack.image_volumes import enclosing_volume
-from cluster.model.volume import service_of_slot
+from cluster.model.task_data import TaskData
+from cluster.model.volume import service_of_slot, writes_to_host
 from cluster.volumes.catalog import VolumeRequest
 from cluster.volumes.directory_calls import make_directories
+from cluster.volumes.found_data import anonymous_volumes, host_data, is_on_network
 from cluster.volumes.path_aliases import aliases_of, certain_aliases_of, mounted_parts_of
 from cluster.volumes.plan import MountPoint, plan, with_volumes_of
 from cluster.volumes.store import AttachedVolume, ServerDownError, VolumeStore
@@ -69,6 +71,8 @@ class MountRequest:
     """The targets of the mounts that hold the data to which the task's replica is bound."""
     stack: str = ""
     """Name of the task's stack, if it has one."""
+    kept_volumes: Collection[str] = ()
+    """The anonymous volumes among `mounts` that belong to the task's replica."""
 
 
 class TaskMounts:
@@ -104,6 +108,7 @@ class TaskMounts:
 
     async def begin(self, request: MountRequest) -> None:
         """Check and record the disks of a task that is about to start. See `TaskDisks.begin`."""
+        await self.keep(request)
         sources = await self._sources(request)
         await self._store.disks.begin(request.task, service_of_slot(request.slot), sources)
 
@@ -116,6 +121,29 @@ class TaskMounts:
         if volumes and request.stack:
             requested = [_volume_request(it, request.slot, request.stack) for it in volumes]
             await self._store.record_external(requested)
+
+    async def find_data(self, request: MountRequest, declared: Sequence[str] = ()) -> TaskData:
+        """Return the storage of a prepared task that its mounts do not name.
+
+        Args:
+            request: The task's mounts.
+            declared: The `VOLUME` paths of its image, if it has yet to get their volumes.
+        """
+        held = await self._store.names_of(request.task)
+        found = TaskData(anonymous_volumes(request.task, request.mounts, declared, held))
+        for mount in filter(writes_to_host, request.mounts):
+            found |= await host_data(self.storage, mount.source, self._redirected(mount))
+        for mount in request.mounts:
+            if mount.kind is MountKind.VOLUME and mount.source and not mount.is_read_only:
+                path = await self._store.source_path(mount.source, dict(mount.driver_options))
+                found |= TaskData(is_on_network=is_on_network(await self.storage.locate(path)))
+        return found
+
+    async def keep(self, request: MountRequest) -> None:
+        """Make the anonymous volumes of a task's replica outlive their tasks."""
+        kept = [it for it in request.mounts if it.source in request.kept_volumes]
+        if kept:
+            await self._store.keep({it.source: dict(it.labels) for it in kept})
 
     async def has_hung_data(self, task: str) -> bool:
         """See `TaskDisks.has_hung_data`."""
@@ -144,7 +172,7 @@ class TaskMounts:
                 possible.
             OSError: If a disk operation fails.
         """
-        held = await self._store.targets_of(task) if image.volumes else ()
+        held = (await self._store.names_of(task)).keys() if image.volumes else ()
         mounts = with_volumes_of(image.volumes, mounts, held)
         if not mounts:
             return ()

@@ -148,9 +148,13 @@ class VolumeStore:
         names = self._catalog.used_by(task) if self._catalog.is_loaded else {}
         return {target: (name, self._catalog.data(name)) for target, name in names.items()}
 
-    async def targets_of(self, task: str) -> Collection[str]:
-        """Return the mount targets at which a task already has volumes."""
-        return (await self._in_thread(partial(self._catalog.used_by, task))).keys()
+    async def names_of(self, task: str) -> Mapping[str, str]:
+        """Return the names of the volumes that a task already has, by mount target."""
+        return await self._in_thread(partial(self._catalog.used_by, task))
+
+    async def keep(self, labels: Mapping[str, Mapping[str, str]]) -> None:
+        """Turn anonymous volumes into named ones. See `Catalog.keep`."""
+        await self._in_thread(partial(self._catalog.keep, labels))
 
     async def source_path(self, name: str, options: Mapping[str, str]) -> str:
         """Return the host path that tasks mount for a volume, which gets `options` if it is new."""

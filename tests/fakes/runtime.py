@@ -23,6 +23,7 @@ from pathlib import Path
 
 from cluster.images.image import Image
 from cluster.model.task import OUT_OF_MEMORY, LogStream, Reason
+from cluster.model.task_data import NO_DATA, TaskData
 from cluster.runtime.base import (
     Exec,
     ExecSpec,
@@ -77,6 +78,8 @@ class MemoryRuntime:
         self._images = images
         self._clock_ns = clock_ns
         self._tasks: dict[str, _Task] = {}
+        self.data: dict[str, TaskData] = {}
+        """The result of `find_data`, by image."""
         self.awaits_disks: dict[str, Callable[[], bool] | None] = {}
         """The argument of the latest `stop` of each task."""
 
@@ -133,6 +136,13 @@ class MemoryRuntime:
         if not self.pid(run_spec.task_id):
             raise TaskRuntimeError(f"container {run_spec.task_id} is not running")
         return _Exec(_Task(spec.command, self._clock_ns))
+
+    async def find_data(self, run_spec: RunSpec) -> TaskData:
+        """Return the entry of `data` for the task's image."""
+        return self.data.get(run_spec.image, NO_DATA)
+
+    async def keep_data(self, run_spec: RunSpec) -> None:
+        """Do nothing, because simulated tasks have no mounts."""
 
     async def resume(self, run_spec: RunSpec) -> None:
         """Do nothing, because simulated tasks have no mounts."""

@@ -24,7 +24,7 @@ from cluster.model.labels import ServiceSettings
 from cluster.model.service import RestartCondition
 from cluster.model.standalone import ContainerRestart, ProcessHistory, RestartMode
 from cluster.model.task import ATTEMPTS_RECORDED_MAX, Reason, Task, TaskStatus, slot_name
-from cluster.model.volume import is_at_most_one, keeps_identity
+from cluster.model.volume import is_at_most_one, keeps_identity, settings_of_only_replica
 
 MANAGER_TIMEOUT_S = 5.0
 """How long a node waits for the managers after a task exits, before restarting the task itself.
@@ -56,7 +56,10 @@ def is_allowed(task: Task, service: ServiceInfo | None) -> bool:
     """Return whether a task may be restarted in place while no manager is reachable."""
     if service is None or not service.allows_local_restart:
         return False
-    return not is_at_most_one(task.spec, service.settings)
+    settings = service.settings
+    if service.has_one_replica:
+        settings = settings_of_only_replica(task, settings)
+    return not is_at_most_one(task, settings)
 
 
 def is_superseded(task: Task, endpoints: Mapping[str, Iterable[Endpoint]]) -> bool:

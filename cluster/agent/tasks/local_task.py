@@ -35,6 +35,7 @@ from cluster.model.task import (
     is_stopping,
     is_unhealthy,
 )
+from cluster.model.task_data import TaskData
 from cluster.runtime.base import Exit, Runtime
 from cluster.runtime.capabilities import NET_ADMIN, granted_capabilities
 from dataplane.guests import GuestStatus
@@ -138,7 +139,7 @@ class LocalTask:
             status = replace(status, state=TaskState.SHUTDOWN)
         is_ahead = _progress(self.task.status) < _progress(status)
         # These conditions come and go within one state, so any difference counts.
-        conditions = (is_not_listening, is_stopping, is_unhealthy, _readiness)
+        conditions = (is_not_listening, is_stopping, is_unhealthy, _readiness, _data)
         has_other_condition = any(it(self.task.status) != it(status) for it in conditions)
         return status if (is_ahead or has_other_condition) and not self.is_outdated else None
 
@@ -196,6 +197,10 @@ def closed_ports(local: LocalTask, declared: AbstractSet[Port], found: AbstractS
 
 def _readiness(status: TaskStatus) -> tuple[Readiness, str]:
     return status.readiness, status.ready_error
+
+
+def _data(status: TaskStatus) -> TaskData:
+    return status.data
 
 
 def _progress(status: TaskStatus) -> tuple[TaskState, int, bool]:

@@ -13,7 +13,7 @@ from cluster.model.label_names import STACK_LABEL
 from cluster.model.service import TaskSpec
 from cluster.model.task import SlotHistory, Task, hostname, is_standalone, task_name
 from cluster.model.templates import Value, expand, expand_variable, values_of
-from cluster.model.volume import is_node_bound, keeps_identity, local_mounts, slot_key
+from cluster.model.volume import is_node_bound, keeps_identity, local_mounts, mounts_of, slot_key
 from cluster.runtime.base import RunSpec
 from dataplane.dns.upstreams import TIMEOUT_S_MAX, UpstreamOptions, upstream_options
 
@@ -61,6 +61,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
     """
     spec = task.spec
     if task.container is None:  # only services have templates
+        spec = replace(spec, mounts=mounts_of(task))
         spec = _filled(spec, values_of(task, node.hostname, node.architecture))
     dns = spec.options.dns
     is_on_host = spec.options.network is NodeNetwork.HOST
@@ -86,6 +87,7 @@ def build_run_spec(task: Task, node: NodeFacts) -> RunSpec:
         slot=slot_key(task.service, task.slot),
         stack=task.service_labels.get(STACK_LABEL, ""),
         bound_targets=_bound_targets(task, spec),
+        kept_volumes=tuple(name for _, name in task.data.volumes),
         options=spec.options,
         allows_socketcall=task.service_settings.allows_socketcall,
         log_driver=spec.log_driver,
@@ -120,10 +122,10 @@ def _reuses_image(task: Task) -> bool:
 
 def _bound_targets(task: Task, filled: TaskSpec) -> tuple[str, ...]:
     """Return the expanded targets of the mounts that bind a replica to its node."""
-    if is_standalone(task) or not is_node_bound(task.spec, task.service_settings):
+    if is_standalone(task) or not is_node_bound(task, task.service_settings):
         return ()
-    local = local_mounts(task.spec, task.service_settings)
-    pairs = zip(task.spec.mounts, filled.mounts, strict=True)
+    local = local_mounts(task, task.service_settings)
+    pairs = zip(mounts_of(task), filled.mounts, strict=True)
     return tuple(expanded.target for declared, expanded in pairs if declared in local)
 
 

@@ -23,6 +23,7 @@ from msgspec import structs
 
 from cluster.agent.state_file import WITHHELD_LOGIN
 from cluster.agent.tasks import state_machine as machine
+from cluster.agent.tasks.data_report import DataReport
 from cluster.agent.tasks.draining import TaskDrain
 from cluster.agent.tasks.files import has_contents, task_files
 from cluster.agent.tasks.health import Probe, adopted_health, failure_message, hosts_of, probe_of
@@ -90,6 +91,7 @@ class TaskRunner:
         self.local = local
         self._context = context
         self._status = StatusReporter(context, local)
+        self._data = DataReport(context, local, self._run_spec)
         self.ready = ReadyWatch(context, local, self.execute)
         self._wake = asyncio.Event()
         self._probed = asyncio.Event()
@@ -144,9 +146,11 @@ class TaskRunner:
     async def run(self) -> None:
         """Perform the task's lifecycle steps, and return once the task is removed."""
         storage_error = ""
+        await self._data.find_inherited()
         while True:
             await self._context.pacing.take_turn()
             self._wake.clear()
+            await self._data.keep()
             step = self._next_step()
             try:
                 await self._perform(step)
@@ -191,7 +195,7 @@ class TaskRunner:
         is_movable = (
             bool(task.slot)
             and task.spec.restart.condition is not RestartCondition.NONE
-            and not is_node_bound(task.spec, task.service_settings)
+            and not is_node_bound(task, task.service_settings)
             and self._context.may_restart(task)
         )
         is_overdue = bool(status.error) and self._context.now() - status.timestamp >= UNSAVED_S
@@ -257,6 +261,7 @@ class TaskRunner:
             desired=local.task.desired_state,
             is_deleted=local.is_deleted,
             is_prepared=local.is_prepared,
+            awaits_review=self._data.awaits_review,
             is_started=local.is_started,
             exit=local.exit,
             has_completed=local.has_completed,
@@ -350,6 +355,7 @@ class TaskRunner:
             restarts=local.status.restarts,
             attempts=local.status.attempts,
             run=local.status.run,
+            data=local.status.data,
         )
         if step.state is TaskState.READY:
             self._context.emit(local.task, "create", {})
@@ -381,6 +387,7 @@ class TaskRunner:
             return
         try:
             await self._context.runtime.prepare(self._run_spec(), self._status.report_progress)
+            await self._data.find()
         except (TaskRuntimeError, ClusterError) as error:
             local.failure = Failure(str(error), error_reason(error))
         else:

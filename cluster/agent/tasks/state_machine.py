@@ -41,6 +41,8 @@ class TaskView:
     is_deleted: bool = False
     """Whether the managers have deleted the task, so that it must be removed from this node."""
     is_prepared: bool = False
+    awaits_review: bool = False
+    """Whether the managers have yet to record the data that the prepared task would write."""
     is_started: bool = False
     """Whether this or a previous daemon started the process. `exit` is set once it has exited."""
     exit: Exit | None = None
@@ -236,6 +238,8 @@ def _prepare(view: TaskView) -> Step:
         )
     if not view.is_prepared:
         return Prepare() if view.has_login else AwaitFiles()
+    if view.awaits_review:
+        return Wait()
     return Report(TaskState.READY, "prepared") if view.has_sandbox else AwaitSandbox()
 
 

@@ -54,8 +54,11 @@ class TaskTable:
         for task_id, runner in self.runners.items():
             task = assignment.tasks.get(task_id)
             runner.local.is_deleted = task is None
-            if task is not None:
-                runner.local.task = task
+            if task is None:
+                continue
+            if task is not runner.local.task and task.data != runner.local.task.data:
+                runner.wake()  # even if it is settled, it must keep its anonymous volumes
+            runner.local.task = task
         self._retain(assignment)
         return [task for task_id, task in assignment.tasks.items() if task_id not in self.runners]
 
@@ -125,7 +128,7 @@ class TaskTable:
             for task in tasks
             if task.slot
             and self._kept.allocations.get(task.id)
-            and not is_node_bound(task.spec, task.service_settings)
+            and not is_node_bound(task, task.service_settings)
         }
 
     def sandboxes(self) -> frozenset[TaskId]:
@@ -214,7 +217,7 @@ def may_overlap(task: Task, others: Iterable[LocalTask], *, is_uncertain: bool) 
             This is so until a manager has sent the node's task list, and while unassigned processes
             are being stopped.
     """
-    if is_standalone(task) or not is_at_most_one(task.spec, task.service_settings):
+    if is_standalone(task) or not is_at_most_one(task, task.service_settings):
         return False
     return is_uncertain or any(it.is_stopping and _conflict(task, it.task) for it in others)
 

@@ -46,7 +46,7 @@ async def start_rebalance(backend: ClusterStore, request: web.Request) -> web.Re
 
 def _decide(request: web.Request, snapshot: Snapshot, now: float) -> Decision[Json]:
     service = find_service(snapshot, request.match_info["id"])
-    if problem := _problem(service):
+    if problem := _problem(snapshot, service):
         raise FailedPreconditionError(f"failed to rebalance service {service.spec.name}: {problem}")
     targets = rebalance.plan(snapshot, service, now)
     timeout_s = max(TIMEOUT_S_MIN, service.spec.settings.drain_timeout_s)
@@ -68,10 +68,10 @@ def _decide(request: web.Request, snapshot: Snapshot, now: float) -> Decision[Js
     return changes, {"Moves": moves, "Timeout": int(timeout_s * 1e9)}
 
 
-def _problem(service: Service) -> str | None:
+def _problem(snapshot: Snapshot, service: Service) -> str | None:
     if service.spec.mode is not ServiceMode.REPLICATED:
         return f"its mode is {service.spec.mode}, expected replicated"
-    if rebalance.is_pinned(service):
+    if rebalance.is_pinned(snapshot, service):
         return (
             "its tasks are bound to the nodes that hold their volumes. Use `hivewire volume move "
             "VOLUME NODE`"

@@ -11,11 +11,12 @@ from cluster.control.scheduler.filters import Filters
 from cluster.control.scheduler.ranking import NodeRanking, Rank, eligible_nodes
 from cluster.control.slot_history import avoided_nodes, preferred_nodes
 from cluster.control.stateful import Restriction, StatefulPlacement
+from cluster.control.volumes.replica_data import ReplicaData
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import PortSpec
 from cluster.model.task import Reason, Task, TaskState
-from cluster.state.changes import AssignTask, Change, ReportStatus
+from cluster.state.changes import AssignTask, Change, ReportStatus, SetTaskData
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
 
@@ -44,9 +45,13 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
     scheduler = _Scheduler(snapshot, now)
     changes: list[Change] = []
     unassigned: list[tuple[Task, _Profile]] = []
-    for task, profile in pending:
-        with barrier(task.service), scheduler.candidates.without_predecessor(task):
+    replicas = ReplicaData(snapshot)
+    for stored, profile in pending:
+        with barrier(stored.service), scheduler.candidates.without_predecessor(stored):
+            task = replicas.equipped(stored)
             if assignment := scheduler.assign(task, profile):
+                if task is not stored:
+                    changes.append(SetTaskData(task.id, task.data))
                 changes += assignment
             else:
                 unassigned.append((task, profile))

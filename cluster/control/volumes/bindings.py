@@ -16,6 +16,7 @@ from cluster.model.task import Task, TaskState, default_hostname, is_standalone,
 from cluster.model.volume import (
     VolumeBinding,
     keeps_identity,
+    mounts_of,
     written_volumes,
 )
 from cluster.state.changes import Change, PutVolumeBinding
@@ -49,7 +50,7 @@ def last_scheduled(tasks: Group) -> list[Task]:
     scheduled = (
         task
         for task in tasks.values()
-        if task.spec.mounts
+        if mounts_of(task)
         and task.gateway_host  # it gets this when it is assigned, and keeps it when it ends
         and not task.standby_for
         and task.status.state is not TaskState.REJECTED
@@ -95,10 +96,11 @@ def unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[Volu
     if service not in snapshot.services:
         return
     for task in snapshot.tasks.by_service.get(service, NO_TASKS).derive(last_scheduled):
-        yield from _unrecorded_by_task(snapshot, task)
+        yield from unrecorded_by_task(snapshot, task)
 
 
-def _unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
+def unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
+    """Yield the bindings that one task implies but the snapshot lacks."""
     hostname = default_hostname(task) if keeps_hostname(snapshot, task) else ""
     node = snapshot.nodes.get(task.node) if task.node else None
     implied = {it.volume: it for it in bindings_for(snapshot, task, node)} if node else {}
@@ -121,9 +123,11 @@ def bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBindi
     """Return the bindings of a task on a node, with the hostname and image recorded so far."""
     # A derived job is short-lived, so it binds its volumes on behalf of its parent.
     service = task.service_settings.job_of or task.service_name
+    targets = {name: target for target, name in task.data.volumes}
     bindings: list[VolumeBinding] = []
     for volume in written_volumes(task, service_settings(snapshot, task)):
         binding = VolumeBinding(volume, service, task.slot, node.id, node_name(node))
+        binding = replace(binding, target=targets.get(volume, ""))
         recorded = recorded_binding(snapshot, binding) or binding
         bindings.append(replace(binding, hostname=recorded.hostname, image=recorded.image))
     return bindings

@@ -27,10 +27,12 @@ from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import (
     RESTORED,
     VolumeBinding,
+    data_of_binding,
     expand_path,
     is_at_most_one,
     is_system_path,
     local_mounts,
+    mounts_of,
     volume_name,
 )
 from cluster.state.snapshot import Snapshot
@@ -117,7 +119,7 @@ def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
     found = [
         hidden
         for binding in bindings
-        if binding.slot == first_slot
+        if binding.slot == first_slot and not binding.target
         for hidden in _hidden_by_update(binding, parent, job, snapshot)
         if hidden.successor
     ]
@@ -188,7 +190,11 @@ def replica_mounts(service: Service, binding: VolumeBinding) -> list[ReplicaMoun
         node=binding.node,
         service_labels=spec.labels,
     )
-    local = local_mounts(spec.task, spec.settings)
+    # A job gets no anonymous volumes, and another mode has other replicas.
+    is_same_replica = not spec.mode.is_job and spec.mode.is_global == (not binding.slot)
+    if is_same_replica or not binding.target:
+        task = replace(task, data=data_of_binding(binding))
+    local = local_mounts(task, spec.settings)
     return [
         ReplicaMount(
             mount,
@@ -196,7 +202,7 @@ def replica_mounts(service: Service, binding: VolumeBinding) -> list[ReplicaMoun
             normpath(expand_path(task, mount.target)),
             mount in local,
         )
-        for mount in spec.task.mounts
+        for mount in mounts_of(task)
     ]
 
 
@@ -295,7 +301,7 @@ def _takes_data(mount: Mount) -> bool:
 
 
 def _mounts_volume(task: Task, volume: str) -> bool:
-    return any(volume_name(task, it) == volume for it in task.spec.mounts)
+    return any(volume_name(task, it) == volume for it in mounts_of(task))
 
 
 def _is_succeeded(

@@ -14,6 +14,7 @@ from cluster.control.clock import DeadlineClock
 from cluster.control.scheduler.dry_run import first_misfit
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, slot_key, slots_of, stop
+from cluster.control.volumes.replica_data import ReplicaData
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import Task, TaskState, is_standalone, slot_name
@@ -103,7 +104,7 @@ def volume_group(
             by_slot[binding.owner].add(binding.volume)
     needed = {volume, *missing}.union(*by_slot.values())
     for task in _next_tasks(snapshot, source):
-        mounts = local_mounts(task.spec, task.service_settings)
+        mounts = local_mounts(task, task.service_settings)
         by_slot[slot_name(task)] = {volume_name(task, mount) for mount in mounts} & needed
     group = {volume}
     while more := {it for names in by_slot.values() if names & group for it in names} - group:
@@ -171,4 +172,4 @@ def _next_tasks(snapshot: Snapshot, node: NodeId) -> list[Task]:
         for task in tasks
         if (service := snapshot.services.get(task.service))
     }
-    return list(by_slot.values())
+    return list(map(ReplicaData(snapshot).equipped, by_slot.values()))

@@ -34,6 +34,7 @@ from cluster.model.faults import FaultBoard
 from cluster.model.node import Feature, Finding, ListeningPort, NodeDescription, ResourceSample
 from cluster.model.protocol_level import LEVEL
 from cluster.model.task import Reason
+from cluster.model.task_data import TaskData
 from cluster.model.version import VERSION
 from cluster.node.member.addresses import Interfaces
 from cluster.node.member.host_system import DataPlane
@@ -42,7 +43,7 @@ from cluster.node.storage.state_file import Host, MembershipRecord
 from cluster.runtime.base import Exec, ExecSpec, RunSpec, Runtime, TaskRuntimeError, ignore
 from cluster.runtime.eviction import sample_disk
 from cluster.runtime.start_errors import error_reason
-from cluster.volumes.mounts import ImageFiles, TaskMounts
+from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.driver import ApplyResult, Counters, FilteredPackets
 from dataplane.floating.driver import FloatingDriver
@@ -59,6 +60,8 @@ if TYPE_CHECKING:
 
 LAN = IPv4Network("192.0.2.0/24")
 TASK_PORT = 80
+IMAGE_WITH_VOLUME = "with-volume"
+"""This image declares `VOLUME /data`."""
 MISSING_IMAGES = ("missing/", f"{LOOPBACK}:")
 APPLY_S, PREPARE_S, STOP_S = (0.002, 0.05), (0.01, 0.3), (0.01, 1.0)
 """Ranges of the time that it takes to apply a plan, to prepare a task, and for a task to exit."""
@@ -191,6 +194,17 @@ class SimulatedRuntime(MemoryRuntime):
             await asyncio.sleep(grace_s if self.ignores_stop_signals else stop_s)
         await super().stop(task_id, signal=signal, grace_s=grace_s, awaits_disks=awaits_disks)
 
+    async def find_data(self, run_spec: RunSpec) -> TaskData:
+        assert self.mounts is not None
+        return await self.mounts.find_data(_request(run_spec), _declared_volumes(run_spec))
+
+    async def keep_data(self, run_spec: RunSpec) -> None:
+        assert self.mounts is not None
+        try:
+            await self.mounts.keep(_request(run_spec))
+        except OSError as error:
+            raise TaskRuntimeError(f"failed to keep the task's volumes: {error}") from error
+
     async def reset(self, run_spec: RunSpec) -> None:
         await super().reset(run_spec)
         self._started.pop(run_spec.task_id, None)
@@ -204,7 +218,9 @@ class SimulatedRuntime(MemoryRuntime):
 
     async def _mount(self, run_spec: RunSpec) -> None:
         assert self.mounts is not None
-        files = ImageFiles(owner=(-1, -1))  # chown(2) then needs no privileges
+        files = ImageFiles(
+            (), _declared_volumes(run_spec), (-1, -1)
+        )  # chown(2) needs no privileges
         try:
             self._machine.disk.allocate()
             await self.mounts.prepare(
@@ -214,6 +230,14 @@ class SimulatedRuntime(MemoryRuntime):
             raise TaskRuntimeError(
                 f"failed to prepare the task: {error}", error_reason(error)
             ) from error
+
+
+def _declared_volumes(run_spec: RunSpec) -> tuple[str, ...]:
+    return ("/data",) if run_spec.image.startswith(IMAGE_WITH_VOLUME) else ()
+
+
+def _request(run_spec: RunSpec) -> MountRequest:
+    return MountRequest(run_spec.task_id, run_spec.mounts, kept_volumes=run_spec.kept_volumes)
 
 
 class SimulatedHost:

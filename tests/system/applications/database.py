@@ -10,9 +10,9 @@ from __future__ import annotations
 import json
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -87,13 +87,20 @@ class Database:
         wait_until("a writer commits", lambda: len(self.committed) > len(committed))
 
 
-@contextmanager
-def running_database(lab: Lab) -> Generator[Database]:
+def running_database(lab: Lab) -> AbstractContextManager[Database]:
     """Deploy the stack on w1, and observe it during the block."""
+    return observed_database(
+        lab, lambda: lab["m1"].docker("stack deploy -c - shop", stdin=STACK_FILE)
+    )
+
+
+@contextmanager
+def observed_database(lab: Lab, deploy: Callable[[], object]) -> Generator[Database]:
+    """Like `running_database`, for a variant of the stack that `deploy` creates."""
     database, stop = Database(lab), threading.Event()
     lab["m1"].docker("secret create password -", stdin=PASSWORD)
     with lab.scheduling_only_on("w1"):
-        lab["m1"].docker("stack deploy -c - shop", stdin=STACK_FILE)
+        deploy()
         lab["m1"].wait_running(SERVICE, 1)
     database.query("CREATE TABLE IF NOT EXISTS orders (id uuid PRIMARY KEY)")
     with ThreadPoolExecutor(len(lab.nodes) + 1) as executor:
