@@ -45,7 +45,7 @@ from cluster.control.volumes.hidden_data import find_hidden_data, is_not_used_ye
 from cluster.model.access import loosened
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
-from cluster.model.service import Service
+from cluster.model.service import Service, TaskSpec
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import is_at_most_one, is_node_bound
 from cluster.state.apply import apply
@@ -319,7 +319,7 @@ def _global_layout(
 
 
 def _is_bound_to_paused_node(service: Service, slot: Slot, node: Node) -> bool:
-    tasks = (service.spec.task, *slot.tasks)
+    tasks: list[Task | TaskSpec] = [service.spec.task, *slot.tasks]
     return takes_bound_tasks(node) and any(is_node_bound(it, service.spec.settings) for it in tasks)
 
 

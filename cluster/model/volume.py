@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from posixpath import normpath
 from typing import Annotated
 
@@ -248,7 +248,7 @@ def settings_of_only_replica(task: Task, settings: ServiceSettings) -> ServiceSe
     if settings.at_most_one is not None or settings.shares_volumes:
         return settings
     is_remote = task.data.is_on_network or any(map(_writes_to_server, task.spec.mounts))
-    return replace(settings, at_most_one=True) if is_remote else settings
+    return structs.replace(settings, at_most_one=True) if is_remote else settings
 
 
 def exclusive_sources(spec: TaskSpec, settings: ServiceSettings) -> set[str]:

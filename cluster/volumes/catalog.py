@@ -47,7 +47,7 @@ from cluster.linux.mount_table import declared_mount_points, is_in, mount_of, re
 from cluster.linux.state_version import encode_json, read_json
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError
 from cluster.model.faults import Fault, FaultKind, safe_identifier
-from cluster.model.stack.image_volumes import SERVICE_LABEL, is_random_name
+from cluster.model.stack.image_volumes import SERVICE_LABEL, SLOT_LABEL, is_random_name
 from cluster.model.task import Task
 from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError, missing_mount_point
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing, check_name
@@ -287,11 +287,12 @@ class Catalog:
         """Turn anonymous volumes into named ones, which neither a task's removal nor prune deletes.
 
         Args:
-            labels: The labels that each volume gets in place of `ANONYMOUS`, by its name.
+            labels: The labels that each volume gets in place of its own, by its name.
         """
         self._load()
         found = (self._volumes[it] for it in labels if it in self._volumes)
-        anonymous = [it for it in found if ANONYMOUS in it.labels]
+        # A volume that was retained from release 0.4.0 has the second label instead.
+        anonymous = [it for it in found if it.labels.keys() & {ANONYMOUS, SLOT_LABEL}]
         for volume in anonymous:
             self._disown(volume.name)
             self._expected.add(volume.name)

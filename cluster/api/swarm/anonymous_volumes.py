@@ -1,101 +1,116 @@
-"""Refuses an update whose new mount replaces the anonymous volume of a running task.
+"""Refuses a spec that would hide an anonymous volume which has no binding.
 
-Such an update is meant to keep the data at that path, but would start the service without it. Only
-a task's node knows the volumes that its image declares, so the managers ask the nodes.
+Bindings protect all others (`cluster.control.volumes.hidden_data`). What remains are the volumes
+that a node has retained from release 0.4.0 (`cluster.volumes.retention`). Only their labels tell
+their paths, so the managers ask the nodes that report any.
 
 Invariants:
-- A node's answer can only refuse an update of a service that has a task on that node.
 - No text of a node reaches a printed command, other than a validated volume name.
-
-Source: `docs/decisions/0100-managers-keep-bound-volumes-mounted.md`.
+- No printed command replaces a volume that has a binding.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 from dataclasses import dataclass
 from posixpath import normpath
-from urllib.parse import urlencode
 
-import msgspec
-
-from cluster.api.admission.bound_data import NEW_VOLUME, copy_command, script
+from cluster.api.admission.bound_data import copy_command, script
 from cluster.api.backend.remote_nodes import RemoteNodes
-from cluster.api.http.node_client import NodeApi
-from cluster.api.swarm.existing_volumes import LISTING_TIMEOUT_S
-from cluster.control.slots import should_run
-from cluster.model.errors import ClusterError, FailedPreconditionError
-from cluster.model.faults import safe_identifier
+from cluster.api.swarm.existing_volumes import volumes_of
+from cluster.model.container import MountKind
+from cluster.model.errors import FailedPreconditionError
+from cluster.model.faults import FaultKind, safe_identifier
 from cluster.model.ids import NodeId
-from cluster.model.node import Node, NodeState, node_name
+from cluster.model.node import Node, node_name
 from cluster.model.service import Service, ServiceMode, ServiceSpec
-from cluster.model.stack.image_volumes import enclosing_volume, is_random_name
+from cluster.model.stack.image_volumes import (
+    SERVICE_LABEL,
+    SLOT_LABEL,
+    TARGET_LABEL,
+    enclosing_volume,
+    is_random_name,
+)
 from cluster.model.task import TaskState
-from cluster.model.volume import mounted_volumes
+from cluster.model.task_data import FOUND_DATA
+from cluster.model.templates import is_template
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
+from cluster.state.volumes import bindings_of
 
-_SERVICE_LABEL = "com.docker.swarm.service.id"
-_TASK_LABEL = "com.docker.swarm.task.id"
-
-
-class _Mount(msgspec.Struct, rename="pascal"):
-    destination: str
-    name: str = ""
-
-
-class _Container(msgspec.Struct, rename="pascal"):
-    labels: dict[str, str]
-    mounts: list[_Mount]
+_SLOT = "{{.Task.Slot}}"
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class _AnonymousVolume:
+class _Retained:
     path: str
-    slot: int
+    slot: str
     node: NodeId
     name: str
 
 
 async def check_anonymous_volumes(
-    backend: RemoteNodes, stored: Service, spec: ServiceSpec, snapshot: Snapshot
-) -> list[str]:
-    """Check that `spec` gives no storage to a path whose files are in an anonymous volume.
+    backend: RemoteNodes, stored: Service | None, spec: ServiceSpec, snapshot: Snapshot
+) -> None:
+    """Check that `spec` gives no storage to a path whose files are in an unbound anonymous volume.
 
-    Returns:
-        A warning for each node that did not respond.
+    Args:
+        backend: This node.
+        stored: The service before the request, or None if it is being created.
+        spec: The requested spec.
+        snapshot: The cluster state.
 
     Raises:
-        FailedPreconditionError: If it does. The message has the remedies.
+        FailedPreconditionError: If it does, or might. The message has the remedies.
     """
-    gained = _stored_paths(spec) - _stored_paths(stored.spec)
-    if spec.mode.is_job or not gained:
-        return []
+    is_unchanged = stored is not None and stored.spec.task == spec.task
+    if spec.mode.is_job or spec.settings.node_bound is False or is_unchanged:
+        return
+    gained = _stored_paths(spec) - (_stored_paths(stored.spec) if stored else set())
+    if gained and stored:
+        _check_volumes_are_reported(stored, snapshot)
+    nodes = [it for it in snapshot.nodes.values() if _retained_subjects(it)]
+    listings = await asyncio.gather(*(volumes_of(backend, it) for it in nodes))
+    hidden: list[_Retained] = []
+    for node, listing in zip(nodes, listings, strict=True):
+        if listing is None and gained:
+            _check_silent_node(node, spec)
+        for name, volume in (listing or {}).items():
+            labels = volume.labels or {}
+            if labels.get(SERVICE_LABEL) != spec.name or not is_random_name(name):
+                continue
+            path = normpath(labels.get(TARGET_LABEL, ""))
+            if _is_hidden(path, spec, gained) and not bindings_of(snapshot, name):
+                slot = labels.get(SLOT_LABEL, "")
+                hidden.append(_Retained(path, slot if slot.isdecimal() else "", node.id, name))
+    if hidden:
+        raise FailedPreconditionError(_refusal(stored, spec, sorted(hidden), snapshot))
+
+
+def _check_volumes_are_reported(stored: Service, snapshot: Snapshot) -> None:
+    # COMPAT(0.6): its nodes do not report the anonymous volumes of their tasks.
     tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
-    running = [it for it in tasks if should_run(it) and it.status.state >= TaskState.STARTING]
-    node_ids = {it.node for it in running}
-    nodes = [it for it in snapshot.nodes.values() if it.id in node_ids]
-    answers = await asyncio.gather(*(_containers_of(backend, it, stored) for it in nodes))
-    containers = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
-    replaced = {
-        _AnonymousVolume(normpath(mount.destination), task.slot, node, mount.name)
-        for task in running
-        if (node := task.node) is not None
-        for container in containers.get(node, ())
-        if container.labels.get(_TASK_LABEL) == task.id
-        for mount in container.mounts
-        if is_random_name(mount.name) and mount.name not in mounted_volumes(task)
-        if _storage_of(normpath(mount.destination), spec) in gained
-    }
-    if replaced:
-        raise FailedPreconditionError(_refusal(stored.spec, sorted(replaced)))
-    return [
-        f"failed to look for anonymous volumes of {spec.name} on {node_name(node)}: no response. "
-        "The new mount does not get their files"
-        for node in nodes
-        if node.id not in containers
-    ]
+    has_run = any(it.serving_since or it.status.state is TaskState.RUNNING for it in tasks)
+    if snapshot.level < FOUND_DATA.level and has_run:
+        raise FailedPreconditionError(
+            f"a new mount could hide an anonymous volume of {stored.spec.name}, which nodes of the "
+            "previous release do not report: finish the upgrade first. Nodes that are down count "
+            "too: check `hivewire node ls`"
+        )
+
+
+def _check_silent_node(node: Node, spec: ServiceSpec) -> None:
+    if any(it.rpartition(":")[0] == spec.name for it in _retained_subjects(node)):
+        raise FailedPreconditionError(
+            f"{spec.name} has data in an anonymous volume on node {node_name(node)}, which does "
+            "not respond. Start the node or, to give up its data, run "
+            f"`hivewire node rm --force {node.id}`"
+        )
+
+
+def _retained_subjects(node: Node) -> list[str]:
+    """Return `SERVICE:VOLUME` for the retained volumes that a node has last reported."""
+    return [it.subject for it in node.description.faults if it.kind is FaultKind.ANONYMOUS_VOLUME]
 
 
 def _stored_paths(spec: ServiceSpec) -> set[str]:
@@ -103,57 +118,46 @@ def _stored_paths(spec: ServiceSpec) -> set[str]:
     return {normpath(it.target) for it in spec.task.mounts if it.source and not it.is_read_only}
 
 
-def _storage_of(path: str, spec: ServiceSpec) -> str:
-    """Return the target of the mount that would hold the files of an image's `VOLUME` path."""
+def _is_hidden(path: str, spec: ServiceSpec, gained: set[str]) -> bool:
+    """Return whether the next task would have other storage at a path that had none in its spec."""
     mounts = spec.task.mounts
-    has_own_mount = any(normpath(it.target) == path for it in mounts)
-    outer = None if has_own_mount else enclosing_volume(path, mounts)
-    return path if outer is None else normpath(outer.target)
+    if any(normpath(it.target) == path for it in mounts):
+        return path in gained
+    outer = enclosing_volume(path, mounts)
+    return outer is not None and not outer.is_read_only
 
 
-async def _containers_of(
-    backend: RemoteNodes, node: Node, service: Service
-) -> list[_Container] | None:
-    """Return a service's containers on a node, or None if that is silent."""
-    if node.state is not NodeState.READY:
+def _destination(volume: _Retained, spec: ServiceSpec, snapshot: Snapshot) -> str | None:
+    """Return the unused volume that the replica will have at the path, if a restore can fill it."""
+    mount = next((it for it in spec.task.mounts if normpath(it.target) == volume.path), None)
+    if mount is None or mount.kind is not MountKind.VOLUME or mount.driver_options:
         return None
-    filters = json.dumps({"label": [f"{_SERVICE_LABEL}={service.id}"]})
-    path = f"/containers/json?{urlencode({'all': 'true', 'filters': filters})}"
-    try:
-        async with asyncio.timeout(LISTING_TIMEOUT_S):
-            return await NodeApi(backend, node).get(path, list[_Container])
-    except (ClusterError, OSError):
-        return None  # a node that is down must not block an update
+    name = mount.source.replace(_SLOT, volume.slot)
+    # If replicas use the same name, the copy of one would replace that of another.
+    is_own = spec.mode is ServiceMode.REPLICATED and (_SLOT in mount.source or spec.replicas <= 1)
+    return name if is_own and not is_template(name) and not bindings_of(snapshot, name) else None
 
 
-def _replica_suffix(spec: ServiceSpec, volume: _AnonymousVolume) -> tuple[str, str]:
-    """Return the end of the name of one replica's copy, and the template that expands to it."""
-    if spec.mode.is_global:
-        return f".{volume.node}", ".{{.Node.ID}}"
-    if spec.replicas > 1:
-        return f".{volume.slot}", ".{{.Task.Slot}}"
-    return "", ""
-
-
-def _refusal(spec: ServiceSpec, volumes: list[_AnonymousVolume]) -> str:
-    is_replicated = spec.mode is ServiceMode.REPLICATED
-    stop = f"service scale {spec.name}=0" if is_replicated else f"service rm {spec.name}"
-    # Creating a volume that exists keeps it when its task is removed.
-    keep = [f"volume create --node {it.node} {it.name}" for it in volumes]
-    keep.append(stop)
-    paths = list(dict.fromkeys(it.path for it in volumes))
-    places: dict[str, str] = {}
-    for it in volumes:
-        stem = NEW_VOLUME if len(paths) == 1 else f"{NEW_VOLUME}_{paths.index(it.path) + 1}"
-        suffix, template = _replica_suffix(spec, it)
-        keep.append(copy_command(it.node, it.name, stem + suffix))
-        places[it.path] = f"{stem}{template} at {safe_identifier(it.path)}"
+def _refusal(
+    stored: Service | None, spec: ServiceSpec, volumes: list[_Retained], snapshot: Snapshot
+) -> str:
+    stop: list[str] = []
+    if stored is not None:
+        is_scalable = stored.spec.mode is ServiceMode.REPLICATED
+        stop.append(f"service scale {spec.name}=0" if is_scalable else f"service rm {spec.name}")
+    copies: dict[str, str] = {}
+    notes = ""
+    for volume in volumes:
+        destination = _destination(volume, spec, snapshot)
+        if destination is None or destination in copies:
+            destination = f"{spec.name}-from-{volume.name:.12}"
+            notes += f"\n  Then mount {destination} at {safe_identifier(volume.path)}."
+        copies[destination] = copy_command(volume.node, volume.name, destination)
+    remove = [f"volume rm --force --node {it.node} {it.name}" for it in volumes]
+    paths = ", ".join(sorted({safe_identifier(it.path) for it in volumes}))
     return (
-        f"{spec.name} would start without its data: a new mount replaces its anonymous volume at "
-        f"{', '.join(map(safe_identifier, paths))}."
-        "\n  To keep the data, choose an unused name for each new volume and, with it, run:"
-        f"\n{script(keep)}"
-        f"\n  Then mount {', '.join(places.values())}."
-        f"\n  To give up the data, run:\n{script([stop])}"
-        "\n  After these commands, apply the change again, with the replicas that you need."
+        f"{spec.name} has data in an anonymous volume at {paths}, which this change would hide."
+        f"\n  To keep it, run:\n{script([*stop, *copies.values(), *remove])}{notes}"
+        f"\n  To discard it, run:\n{script([*stop, *remove])}"
+        "\n  Then apply the change again, with the replicas that you need."
     )

@@ -51,7 +51,7 @@ async def find_existing_volumes(
     if not names:
         return [], []
     nodes = list(snapshot.nodes.values())
-    answers = await asyncio.gather(*(_volumes_of(backend, it) for it in nodes))
+    answers = await asyncio.gather(*(volumes_of(backend, it) for it in nodes))
     listings = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
     bindings, warnings = _bind(new, spec, snapshot, listings)
     warnings += check_settings(spec, snapshot, listings)
@@ -106,7 +106,7 @@ def _bind(
     return bindings, warnings
 
 
-async def _volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolume] | None:
+async def volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolume] | None:
     """Return a node's volumes, or None if it is silent, which must not block deployments."""
     if node.state is not NodeState.READY:
         return None

@@ -166,7 +166,7 @@ async def admit_service(
             tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
             warnings += rollback_warnings(stored.spec, spec)
             warnings += running_task_warnings(stored.spec, spec, tasks)
-        warnings += await check_anonymous_volumes(backend, stored, spec, snapshot)
+    await check_anonymous_volumes(backend, stored, spec, snapshot)
     login = await verify_login(
         backend.images.registry,
         snapshot,

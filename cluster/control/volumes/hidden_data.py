@@ -34,6 +34,7 @@ from cluster.model.volume import (
     local_mounts,
     mounts_of,
     volume_name,
+    writes_to_host,
 )
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -273,7 +274,9 @@ def _hidden_by_update(
         new = after.get(old.target)
         if new is None or new.volume != old.volume:
             cause = Cause.MOVED if is_mounted else Cause.UNMOUNTED
-            successor = new.volume if new is not None and new.is_local else ""
+            successor = ""
+            if new is not None and (new.is_local or writes_to_host(new.mount)):
+                successor = new.volume
             found.append(HiddenData(binding, cause, old.mount, old.target, successor))
         elif not new.is_local:
             found.append(HiddenData(binding, Cause.UNBOUND, old.mount, old.target))

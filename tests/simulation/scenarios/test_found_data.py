@@ -9,7 +9,7 @@ import pytest
 
 from cluster.linux.mount_table import mount_of, read_mounts
 from cluster.volumes import found_data
-from cluster.volumes.catalog import data_directory
+from cluster.volumes.catalog import Catalog
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.host import IMAGE_WITH_VOLUME
 from tests.simulation.simulator.launcher import simulated
@@ -45,10 +45,8 @@ class Database:
     def rows(self) -> Path:
         """Return the file of the rows in the volume that the running task has at /data."""
         (task,) = self.m1.wait_running("db", 1)
-        node = self.cluster[task.node]
-        (container,) = node.containers("db.")
-        (mount,) = node.get(f"/containers/{container}/json").items("Mounts")
-        return data_directory(node.data_root, mount.text("Name")) / "rows"
+        catalog = Catalog(self.cluster[task.node].data_root, time.time)
+        return catalog.data(catalog.used_by(task.id)["/data"]) / "rows"
 
     def crash(self) -> None:
         (task,) = self.m1.wait_running("db", 1)
@@ -92,7 +90,9 @@ def test_anonymous_volume_moves_with_its_replica(world: World) -> None:
     db = Database(world, "--mount dst=/data", image="nginx")
     rows = db.rows()
     rows.write_text("precious")
+    db.m1.hivewire("service scale db=0")
     db.m1.hivewire(f"volume move {rows.parents[1].name} m1")
+    db.m1.hivewire("service scale db=1")
     assert db.rows().read_text() == "precious"
     assert db.nodes() == ["m1"]
 

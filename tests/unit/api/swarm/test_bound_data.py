@@ -130,7 +130,6 @@ LOST_VOLUMES = {
     "remote driver options": (service(DATA), service(structs.replace(DATA, driver_options=NFS))),
     "opt-out label": (service(DATA), service(DATA, labels={NODE_BOUND_LABEL: "false"})),
     "other host path": (service(bind("/a"), labels=BOUND), service(bind("/b"), labels=BOUND)),
-    "label removed": (service(bind("/a"), labels=BOUND), service(bind("/a"))),
     "global": (service(DATA, mode=ServiceMode.GLOBAL), service(mode=ServiceMode.GLOBAL)),
     "global with a template": (
         service(PER_SLOT, mode=ServiceMode.GLOBAL),
