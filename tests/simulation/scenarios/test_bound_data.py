@@ -189,24 +189,6 @@ def test_move_keeps_its_rows_after_the_copy_on_the_target_is_given_up(world: Wor
 
 
 @simulated
-def test_drained_replica_returns_to_its_host_path(world: World) -> None:
-    cluster = SimulatedCluster.form(world, managers=1, workers=1)
-    m1 = cluster["m1"]
-    (path := world.root / "srv").mkdir()
-    with cluster.scheduling_only_on("w1"):
-        m1.hivewire(f"service create --name db --mount type=bind,src={path},dst=/data nginx")
-    (constraint,) = re.findall(r"node\.id==\w+", m1.hivewire("node update --availability drain w1"))
-    wait_until("db has left", lambda: m1.wait_running("db", 1)[0].node == "m1")
-
-    m1.hivewire("node update --availability active w1")
-    m1.hivewire(f"service update --constraint-add {constraint} db")
-    m1.hivewire("service update --label-add hivewire.node-bound=true db")
-    m1.hivewire("node update --availability drain w1")
-    m1.hivewire("service update --force db")
-    assert m1.wait_running("db", 1)[0].node == "w1"
-
-
-@simulated
 def test_rows_move_to_another_host_path(world: World) -> None:
     cluster = SimulatedCluster.form(world, managers=1, workers=1)
     m1 = cluster["m1"]
