@@ -45,7 +45,7 @@ class Database:
     def rows(self) -> Path:
         """Return the file of the rows in the volume that the running task has at /data."""
         (task,) = self.m1.wait_running("db", 1)
-        catalog = Catalog(self.cluster[task.node].data_root, time.time)
+        catalog = Catalog(self.cluster[task.node].data_root, lambda: 0.0)
         return catalog.data(catalog.used_by(task.id)["/data"]) / "rows"
 
     def crash(self) -> None:
