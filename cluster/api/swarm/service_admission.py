@@ -161,11 +161,11 @@ async def admit_service(
     if not request.is_rollback:
         check_effects(service, snapshot, backend.engine_info())
     warnings = spec_warnings(spec, snapshot, backend.engine_info(), list(request.peers))
-    if stored := snapshot.services.get(service.id):
-        if request.is_rollback:
-            tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
-            warnings += rollback_warnings(stored.spec, spec)
-            warnings += running_task_warnings(stored.spec, spec, tasks)
+    stored = snapshot.services.get(service.id)
+    if stored and request.is_rollback:
+        tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()
+        warnings += rollback_warnings(stored.spec, spec)
+        warnings += running_task_warnings(stored.spec, spec, tasks)
     await check_anonymous_volumes(backend, stored, spec, snapshot)
     login = await verify_login(
         backend.images.registry,
