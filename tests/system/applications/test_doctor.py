@@ -160,7 +160,9 @@ def test_restart_finds_the_container_runtime_and_cgroups(lab: Lab) -> None:
     with remedied(w1, "images", "crun missing"), remedied(w1, "limits", "/sys/fs/cgroup"):
         w1.run(f"umount {crun} /sys/fs/cgroup")
         w1.restart_daemon()
-    m1.docker("service create -d --name limited --mode global --limit-memory 64m nginx")
+    task = {"ContainerSpec": {"Image": "nginx"}, "Resources": {"Limits": {"MemoryBytes": 64 << 20}}}
+    spec = {"Name": "limited", "Mode": {"Global": {}}, "TaskTemplate": task}
+    wait_until("w1 has reported its cgroups", lambda: m1.api.call("POST", "/services/create", spec))
     m1.wait_running("limited", 2)
 
 
