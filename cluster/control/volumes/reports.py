@@ -90,20 +90,20 @@ class _Reviewer:
         if holder is not None and (changes := list(self._accept(service, holder))):
             yield from changes
             return  # the next pass compares the other tasks with the new bindings
-        task = slot.newest
-        if task is holder or not is_live(task) or not may_be_running(task):
+        task = next(filter(is_live, reversed(slot.tasks)), None)
+        if task is None or task is holder or not may_be_running(task):
             return
         # The run of a scheduled job has only one task.
         is_replaceable = task.status.state < TaskState.STARTING and not service.spec.is_scheduled
         if is_replaceable and self._is_misplaced(service, task):
-            yield from self._replace(service, slot)
+            yield from self._replace(service, slot, task)
         else:
             yield from self._accept(service, task)
 
-    def _replace(self, service: Service, slot: Slot) -> Iterator[Change]:
+    def _replace(self, service: Service, slot: Slot, task: Task) -> Iterator[Change]:
         """Yield the changes that give a slot another task, whatever its restart policy says."""
-        task = slot.newest
-        if slot.predecessor is None:  # otherwise, the update or move makes another attempt
+        # If an older task still runs, its update or move makes another attempt.
+        if not any(is_live(it) for it in slot.tasks if it is not task):
             clock = DeadlineClock(self._now)
             updates = SlotUpdates(service, EligibleNodes(self._snapshot), clock, self._rng)
             yield updates.new_task(slot.key, before=task, is_update=task.is_update)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.api.admission.bound_data import script
 from cluster.local.layout import Layout
 from tests.support.clusters.base import HIVEWIRE, run
 from tests.support.clusters.local import LocalCluster, LocalHost
@@ -46,13 +47,13 @@ class Project:
 
     def follow(self, refusal: str, heading: str) -> None:
         """Run the printed commands in a shell."""
-        script = " && ".join(f"hivewire {it}" for it in printed_commands(refusal, heading))
+        commands = " && ".join(f"hivewire {it}" for it in printed_commands(refusal, heading))
         client = f'hivewire() {{ {HIVEWIRE} -H unix://{self.manager.socket} "$@"; }}'
-        run("sh", "-c", f"cd {self.directory}; {client}; {script}")
+        run("sh", "-c", f"cd {self.directory}; {client}; {commands}")
 
-    def shell(self, script: str) -> str:
+    def shell(self, command: str) -> str:
         self.manager.wait_running(self.service, 1)
-        return self.manager.hivewire(f"exec {self.service} -- sh -c '{script}'")
+        return self.manager.hivewire(f"exec {self.service} -- sh -c '{command}'")
 
 
 @pytest.fixture
@@ -136,13 +137,13 @@ def test_docker_deploys_a_file_that_names_the_generated_volume(project: Project)
 
 def test_anonymous_volume_is_copied_when_the_file_names_one(project: Project) -> None:
     project.write(deploy={"replicas": 1})
-    assert "loses its data" in project.deploy()
+    project.deploy()
     project.shell("echo precious >/data/rows")
     backup = f"service run --volumes read-only {project.service} -- cat /data/rows"
     assert "anonymous volume" in project.manager.hivewire(backup, status=1)
 
     project.write(deploy={"replicas": 1}, volumes=["data:/data"])
-    project.follow(project.deploy(status=1), "To keep it")
+    project.follow(project.deploy(status=1), "To copy the data")
     project.deploy()
     assert project.shell("cat /data/rows") == "precious"
 
@@ -156,7 +157,7 @@ def test_docker_does_not_replace_an_anonymous_volume_that_is_in_use(project: Pro
     refusal = project.deploy("docker", status=1)
     assert refusal.index("To keep the data") < refusal.index("To give up the data")
     assert project.shell("cat /data/rows") == "precious"
-    project.follow(refusal.replace("NEW_VOLUME", f"{project.name}_data"), "To keep the data")
+    project.follow(refusal, "To copy the data")
     project.deploy("docker")
     assert project.shell("cat /data/rows") == "precious"
 
@@ -172,20 +173,22 @@ def test_each_replica_keeps_the_rows_of_its_own_anonymous_volume(
     deploy = {"mode": mode} if mode == "global" else {"replicas": count}
     hostname = "{{.Node.ID}}" if mode == "global" else "slot{{.Task.Slot}}"
 
-    def in_each_replica(script: str) -> None:
+    def in_each_replica(command: str) -> None:
         for task in manager.wait_running(project.service, count):
-            manager.hivewire(f"exec {task.id} -- sh -c '{script}'")
+            manager.hivewire(f"exec {task.id} -- sh -c '{command}'")
 
     project.write(deploy=deploy, hostname=hostname)
     project.deploy("docker")
     in_each_replica("cat /etc/hostname >/data/rows")
 
     project.write(deploy=deploy, hostname=hostname, volumes=["data:/data"])
-    refusal = project.deploy("docker", status=1).replace("NEW_VOLUME", f"{project.name}-kept")
-    project.follow(refusal, "To keep the data")
-    (source,) = re.findall(r"(\S+) at /data", refusal.partition("Then mount")[2])
-    project.write({"name": source}, deploy=deploy, hostname=hostname, volumes=["data:/data"])
-    project.deploy("docker")
+    assert "would start without its data" in project.deploy("docker", status=1)
+    manager.hivewire(f"service update --force {project.service}")
+    if mode == "replicated":
+        own = {"name": f"{project.name}-kept.{{{{.Task.Slot}}}}"}
+        project.write(own, deploy=deploy, hostname=hostname, volumes=["data:/data"])
+        project.follow(project.deploy("docker", status=1), "To copy the data")
+        project.deploy("docker")
     in_each_replica("grep -xf /etc/hostname /data/rows")
 
 
@@ -208,36 +211,22 @@ def test_archive_of_an_anonymous_volume_fills_a_new_host_path(project: Project) 
     project.shell("echo precious >/data/rows")
 
     project.write(deploy={"replicas": 1}, volumes=[f"{project.directory}/data:/data"])
-    project.follow(project.deploy(status=1), "To keep it")
-    run("sh", "-c", f"cd {project.directory}; tar -xf *.tar --no-same-owner data")
+    remedy = project.deploy(status=1).partition("To move the data")[2]
+    stop, release = re.findall(r"`hivewire ([^`]*)`", remedy)[:2]
+    node, volume = release.split()[-2:]
+    copy = f"volume export --from {node} {volume} | tar -x --no-same-owner data"
+    project.follow(f"Move, run:\n{script([stop, copy, release])}", "Move")
     project.deploy()
     assert project.shell("cat /data/rows") == "precious"
 
 
-def test_remedy_keeps_both_an_earlier_volume_and_an_anonymous_one(project: Project) -> None:
-    """Release 0.5.0 let `docker stack deploy` unmount the generated volume, which stayed bound.
-
-    The managers now refuse that, so a restore creates the same state.
-    """
-    manager = project.manager
+def test_volume_from_docker_stays_when_our_client_deploys_the_same_file(project: Project) -> None:
     project.write()
-    (generated,) = re.findall(r"is the volume (\S+),", project.deploy(options="--dry-run"))
     project.deploy("docker")
-    project.shell("echo earlier >/data/rows")
-    node = manager.wait_running(project.service, 1)[0].node
-    (anonymous,) = project.shell("grep -o volumes/[0-9a-f]*/ /proc/self/mountinfo").split()
-    name = anonymous.split("/")[1]
-    copy = f"volume export --from {node} {name} | hivewire volume restore -f --node {node}"
-    project.follow(f"Prepare, run:\n    hivewire {copy} {generated}", "Prepare")
-    project.shell("echo later >/data/rows")
-
-    refusal = project.deploy(status=1)
-    project.follow(refusal, "To keep it")
+    project.shell("echo precious >/data/rows")
     project.deploy()
-    assert project.shell("cat /data/rows") == "earlier"
-    (kept,) = re.findall(r"is kept in the volume (\S+),", refusal)
-    reader = f"hivewire volume export {kept} | tar -xO data/rows | grep -x later"
-    project.follow(f"Check, run:\n    {reader}", "Check")
+    project.manager.hivewire(f"service update --force {project.service}")
+    assert project.shell("cat /data/rows") == "precious"
 
 
 def test_backup_job_sees_the_rows_below_a_read_only_volume(project: Project) -> None:
