@@ -213,8 +213,8 @@ class Rollout:
             return None
         settings = self._service.spec.settings
         is_tied = any(
-            is_node_bound(it, settings) or is_at_most_one(it, settings)
-            for it in (self._service.spec.task, started[-1])
+            is_node_bound(task, settings) or is_at_most_one(task, settings)
+            for task in (self._service.spec.task, started[-1])
         )
         return started[-1].node if is_tied or is_interruption(started[-1].status) else None
 

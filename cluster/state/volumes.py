@@ -60,10 +60,8 @@ def has_found_data(snapshot: Snapshot, spec: ServiceSpec) -> bool:
     if spec.settings.node_bound is False:
         return False
     mounts_host = any(map(writes_to_host, spec.task.mounts))
-    return any(
-        it.service == spec.name and (it.target or (mounts_host and it.volume.startswith("/")))
-        for it in all_bindings(snapshot)
-    )
+    own = (it for it in all_bindings(snapshot) if it.service == spec.name)
+    return any(it.target or (mounts_host and it.volume.startswith("/")) for it in own)
 
 
 def may_be_running(task: Task) -> bool:

@@ -18,7 +18,7 @@ from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.task import TaskState, is_ended, is_standalone
 from cluster.model.task_data import FOUND_DATA, NO_DATA, PATH_BYTES_MAX, sanitized
-from cluster.model.volume import volume_name
+from cluster.model.volume import mounts_of, volume_name
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 
 logger = logging.getLogger(__name__)
@@ -62,10 +62,9 @@ class DataReport:
         run_spec = self._run_spec()
         found = await self._context.runtime.find_data(run_spec)
         # The managers know a path by a name that is the same on every node.
-        pairs = zip(task.spec.mounts, run_spec.mounts, strict=False)
-        paths = {
-            volume_name(task, it) for it, filled in pairs if filled.source in found.directories
-        }
+        pairs = zip(mounts_of(task), run_spec.mounts, strict=True)
+        mounts = (declared for declared, filled in pairs if filled.source in found.directories)
+        paths = {volume_name(task, it) for it in mounts}
         found = replace(found, directories=tuple(sorted(paths)))
         data = sanitized(found)
         is_bindable = self._context.service_settings(task).node_bound is not False

@@ -173,11 +173,9 @@ class _Reviewer:
         """Return the nodes to which a host path binds the replicas of a task's service."""
         if not task.slot:
             return {}  # the task of a global service has only one possible node
-        bindings = bindings_of(self._snapshot, path)
         name = task.service_settings.job_of or task.service_name
-        nodes: dict[int, NodeId | None] = {
-            it.slot: it.node for it in bindings if it.service == name
-        }
+        bindings = (it for it in bindings_of(self._snapshot, path) if it.service == name)
+        nodes: dict[int, NodeId | None] = {it.slot: it.node for it in bindings}
         for other in self._accepted:
             if other.service == task.service and path in other.data.directories:
                 nodes[other.slot] = other.node
