@@ -17,6 +17,7 @@ _BRACED = re.compile(r"([_a-zA-Z][_a-zA-Z0-9]*)(?:(:?)([-?+])(.*))?", re.DOTALL)
 _BRACE = re.compile(r"\{.?|[}\n]")
 """Compose does not count a brace that directly follows an opening one."""
 _MOUNT_SOURCE = re.compile(r"services\..+\.volumes\[\d+\](\.source)?")
+_UNSET_IN_WORD = "a variable within a word is not set, so it is empty: write $$ for a literal $"
 DEPTH_MAX = 16
 """Maximum nesting depth of variables within default values."""
 
@@ -48,6 +49,9 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
     problems.references |= {name: True for name in referenced if variables.get(name)}
     for name in unset:
         problems.references[name] = False
+        if not re.search(rf"\$\{{{name}|(?<![^\W_])\${name}", str(tree.value)):
+            problems.warnings.append(tree.problem(_UNSET_IN_WORD))  # as in the password `pa$sword`
+            continue
         message = f"variable {name} is not set, so it is empty: set it, or write $$ for a literal $"
         problems.warnings.append(Problem(Location(tree.location.file, 0), "", message))
     return tree.with_value(value)

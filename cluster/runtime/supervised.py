@@ -90,6 +90,7 @@ from cluster.runtime.shim import main as shim
 from cluster.runtime.shim.binds import TUN
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.layers import is_in_user_namespace
+from cluster.runtime.shipped_files import ShippedFiles
 from cluster.runtime.start_errors import error_reason
 from cluster.runtime.stats import UsageReader, command_pid, processes_of, repair_command_pid
 from cluster.volumes.disk_records import DiskUnavailableError
@@ -205,6 +206,7 @@ class SupervisedRuntime:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory.resolve()
         self._storage = StorageGuard(directory) if storage is None else storage
+        self._shipped = ShippedFiles(self._storage)
         mount = mount_of(str(self._directory), read_mounts())
         # A link's disk may be mounted later, so its current mount proves nothing.
         may_be_separate = directory.is_symlink() or not self._storage.is_of_data_root(mount)
@@ -720,6 +722,7 @@ class SupervisedRuntime:
             granted = [it.device for it in prepare.load_mounts(directory) if it.device]
             await self._in_thread(partial(make, granted=granted))
             await self._containers.pin_user(run_spec, directory)
+            run_spec = await self._shipped.copy(run_spec, directory)
             describe = partial(self._driver_for(run_spec).shim_config, run_spec, directory, sandbox)
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)

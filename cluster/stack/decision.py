@@ -21,7 +21,6 @@ from cluster.stack.images.selection import (
     ImageChoice,
     ImageRequest,
     choose_image,
-    possible_choices,
 )
 from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
@@ -29,8 +28,7 @@ from cluster.stack.storage.relative_mounts import resolve_mounts
 from cluster.stack.storage.renamed_sources import check_renamed_sources
 from cluster.stack.storage.shared_volumes import with_shared_volumes
 from cluster.stack.storage.shipping import Shipper
-from cluster.stack.storage.volume_decision import VolumeDecider
-from cluster.stack.storage.volume_facts import NodeQuestions, PathsByService
+from cluster.stack.storage.volume_decision import DeclaredVolumes, with_image_volumes
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +57,7 @@ def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> De
     stack = _with_defaults_and_mounts(inputs, observed, declared)
     if inputs.project.uses_name:
         check_renamed_sources(stack, observed.deployed)
-    stack = _volume_decider(stack, observed).decide(declared, observed.node_volumes, frozen)
+    stack = with_image_volumes(stack, observed.deployed, declared, observed.earlier_paths, frozen)
     stack = replace(stack, services=with_shared_volumes(stack.services))
     return Decision(_with_pre_start_jobs(stack), images)
 
@@ -74,25 +72,6 @@ def image_requests(
     return {it.text("Name"): reader.read(it) for it in specs}
 
 
-def volume_questions(inputs: Inputs, observed: Observations) -> NodeQuestions:
-    """Return the questions for the nodes whose answers `decide` needs, whichever tasks are frozen.
-
-    `observed` needs no `node_volumes` yet.
-
-    Raises:
-        ComposeError: If a relative mount is rejected.
-    """
-    frozen = observed.completions.with_fixed_image()
-    declared = _declared_paths(_choose_images(inputs, observed, frozen), observed)
-    stack = _with_defaults_and_mounts(inputs, observed, declared)
-    possible_paths: dict[str, set[str]] = {}
-    for name, request in image_requests(inputs, observed.services, observed.bindings).items():
-        possible_paths[name] = set()
-        for choice in possible_choices(request, observed.images, frozen):
-            possible_paths[name].update(observed.declared_volumes.get(choice.reference) or ())
-    return _volume_decider(stack, observed).questions(possible_paths)
-
-
 def _choose_images(
     inputs: Inputs, observed: Observations, frozen: frozenset[str]
 ) -> dict[str, ImageChoice]:
@@ -100,12 +79,12 @@ def _choose_images(
     return {name: choose_image(it, observed.images, frozen) for name, it in requests.items()}
 
 
-def _declared_paths(images: Mapping[str, ImageChoice], observed: Observations) -> PathsByService:
+def _declared_paths(images: Mapping[str, ImageChoice], observed: Observations) -> DeclaredVolumes:
     return {name: observed.declared_volumes.get(it.reference) for name, it in images.items()}
 
 
 def _with_defaults_and_mounts(
-    inputs: Inputs, observed: Observations, declared: PathsByService
+    inputs: Inputs, observed: Observations, declared: DeclaredVolumes
 ) -> Stack:
     configs = [it.at("Spec") for it in observed.configs]
     shipper = Shipper(inputs.stack.name, configs, observed.new_salt)
@@ -114,11 +93,6 @@ def _with_defaults_and_mounts(
     return resolve_mounts(
         stack, inputs.project, observed.deployed, shipper, inspect, declared=declared
     )
-
-
-def _volume_decider(stack: Stack, observed: Observations) -> VolumeDecider:
-    hostnames = {it.text("ID"): it.text("Description.Hostname") for it in observed.nodes}
-    return VolumeDecider(stack, observed.deployed, observed.started_tasks, hostnames)
 
 
 def _with_pre_start_jobs(stack: Stack) -> Stack:

@@ -42,6 +42,7 @@ from cluster.stack.releases.history import History
 from cluster.stack.releases.recording import Record, check_history, check_variables, recording
 from cluster.stack.removal.volumes import record_external
 from cluster.stack.report import StackMessages, compose_errors
+from cluster.stack.storage.changed_copies import check_copies
 from cluster.terminal.output import echo
 
 
@@ -127,6 +128,7 @@ def _decide_and_try(
     while True:
         decision = decide(inputs, observed, frozen)
         messages.print_new(decision.stack)
+        check_copies(daemon, decision.stack, observed)
         plan = try_decision(daemon, decision, observed, inputs.options)
         if frozen.isdisjoint(plan.restarted):
             return plan

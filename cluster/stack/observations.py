@@ -10,7 +10,7 @@ from cluster.stack.completions import Completions
 from cluster.stack.images.selection import ImageFacts
 from cluster.stack.storage.relative_mounts import Deployed
 from cluster.stack.storage.shipping import LocalSource
-from cluster.stack.storage.volume_facts import DeclaredVolumes, NodeVolumes, StartedTask
+from cluster.stack.storage.volume_decision import DeclaredVolumes, EarlierPaths
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,20 +24,20 @@ class Observations:
     configs: Sequence[JsonObject]
     """The stack's configs, among which are the files that earlier deployments shipped."""
     nodes: Sequence[JsonObject]
-    started_tasks: Mapping[str, Sequence[StartedTask]]
-    """The last task that each replica has started, by service name."""
+    tasks: Sequence[JsonObject]
+    """The tasks of the stack's services."""
     completions: Completions
     images: ImageFacts
     declared_volumes: DeclaredVolumes
+    """By image reference."""
     local_sources: Mapping[str, LocalSource]
     """The content of the client's paths that services mount, by absolute path."""
     new_salt: bytes = field(repr=False)
     """Random bytes for the names of shipped files, in case the stack has no salt yet."""
-    node_volumes: NodeVolumes = field(default_factory=NodeVolumes)
+    earlier_paths: EarlierPaths = field(default_factory=dict[str, Sequence[str] | None])
 
     @property
     def deployed(self) -> Deployed:
         """The part that shows how the stack's mounts were deployed."""
         specs = {name: it.at("Spec") for name, it in self.services.items()}
-        ids = {name: it.text("ID") for name, it in self.services.items()}
-        return Deployed(specs, ids, self.bindings)
+        return Deployed(specs, self.bindings)

@@ -13,14 +13,15 @@ from cluster.client.api import Client
 from cluster.client.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
 from cluster.stack.completions import Completions
-from cluster.stack.decision import image_requests, volume_questions
+from cluster.stack.decision import image_requests
 from cluster.stack.defaults import with_deployed_defaults
 from cluster.stack.images.resolver import look_up_all
 from cluster.stack.images.selection import Lookup
 from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
 from cluster.stack.storage.local_sources import read_local_sources
-from cluster.stack.storage.volume_survey import VolumeSurvey, started_tasks
+from cluster.stack.storage.volume_decision import nodes_to_ask
+from cluster.stack.storage.volume_survey import VolumeSurvey, task_nodes
 
 
 def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None) -> Observations:
@@ -31,9 +32,6 @@ def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None)
         inputs: The deployment.
         earlier: The observations from before the builds, if any. Their lookups are not repeated,
             so a tag that moves during a build does not change the images that were checked.
-
-    Raises:
-        ComposeError: If a relative mount is rejected.
     """
     stack = inputs.stack
     of_stack = {"label": [f"{STACK_LABEL}={stack.name}"]}
@@ -49,7 +47,7 @@ def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None)
         ("/tasks", {"filters": {**of_stack, "_up-to-date": ["true"]}}),
     )
     stack = with_deployed_defaults(stack, services)
-    started = started_tasks(services, tasks.items(), nodes.items())
+    started = task_nodes(services, tasks.items())
     completions = Completions(stack, services, current_tasks.items())
 
     requests = image_requests(inputs, services, bindings.items())
@@ -66,15 +64,15 @@ def observe(daemon: Client, inputs: Inputs, earlier: Observations | None = None)
         bindings=bindings.items(),
         configs=configs.items(),
         nodes=nodes.items(),
-        started_tasks=started,
+        tasks=tasks.items(),
         completions=completions,
         images=images,
         declared_volumes=declared,
         local_sources=read_local_sources(daemon, stack, inputs.project),
         new_salt=secrets.token_bytes(),
     )
-    # The facts above show which nodes may have data. Asking all nodes would be slow.
-    return replace(observed, node_volumes=survey.node_volumes(volume_questions(inputs, observed)))
+    asked = nodes_to_ask(stack, observed.deployed)
+    return replace(observed, earlier_paths=survey.earlier_paths(asked))
 
 
 def _service_names(inputs: Inputs) -> list[str]:

@@ -127,5 +127,6 @@ def _bound(device: str, words: list[str]) -> BoundDirectory:
             f'invalid device "{device}" for a bind volume: expected an absolute path'
         )
     if unknown := [word for word in words if word not in _BIND_FLAGS]:
-        raise UnimplementedError(f'mount option "{unknown[0]}" is not supported for bind volumes')
+        name = unknown[0].partition("=")[0]  # its value may be a password
+        raise UnimplementedError(f'mount option "{name}" is not supported for bind volumes')
     return BoundDirectory(device, is_read_only="ro" in words)

@@ -54,6 +54,8 @@ with `file`. A change of the result causes a rolling update.
   them for a file.
 - A secret whose file is missing keeps the owner and mode that it has in the deployed service.
 - Shipped directories belong to root, and have the mode 0755.
+- In a [writable directory](../guides/compose.md#writable-directories), the directories and the
+  public files belong to the task's user instead, who may write to them.
 - A service that release 0.5 or Docker's client deployed keeps its public files, with a note. To
   apply these rules to it, add `com.docker.stack.file-modes: 'true'` to its `deploy.labels`.
 

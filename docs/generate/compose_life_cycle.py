@@ -127,10 +127,10 @@ DIFFERENCES = (
         "It belongs to root, so the container could usually not write to it.",
     ),
     Difference(
-        "Writing to a shipped file, secret or config",
+        "Writing to a single shipped file, secret or config",
         "Works",
         "Fails",
-        "Each task has a copy, so a change would be lost. A writable mount gets a note.",
+        "Each task has a copy, so a change would be lost. Mount its directory instead.",
     ),
     Difference(
         "New files in `/run/secrets`",
@@ -149,12 +149,6 @@ DIFFERENCES = (
         "Belongs to root, with mode 0755",
         "Has the owner and mode of the image's directory",
         "It becomes a volume, which you could not `chown` on the client.",
-    ),
-    Difference(
-        "The missing sources `./a` and `./a/b`",
-        "Nested",
-        "Separate, with a note",
-        "Each becomes a volume, and volumes do not contain each other.",
     ),
     Difference(
         "A writable mount of an empty file",

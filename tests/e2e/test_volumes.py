@@ -118,9 +118,7 @@ def test_volume_with_the_state_of_the_node_is_refused(layout: Layout) -> None:
         moved.rename(root / "certificates")
 
 
-def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
-    layout: Layout, tmp_path: Path
-) -> None:
+def test_data_in_an_image_volume_is_kept_by_updates(layout: Layout, tmp_path: Path) -> None:
     def shell(script: str, code: int = 0) -> str:
         host = f"unix://{layout.socket(layout.node('m1'))}"
         client = f'hivewire() {{ {sys.executable} -m cluster.cli.main -H {host} "$@"; }}'
@@ -140,11 +138,9 @@ def test_data_in_an_image_volume_is_kept_by_the_remedy_and_by_updates(
         read = "hivewire exec kept_db -- cat /data/log || true"
         wait_until(f"the log has {number} starts", lambda: shell(read) == expected)
 
-    assert "loses its data" in deploy(deploy={"update_config": {"monitor": "1ms"}})
+    assert "without failover" in deploy(deploy={"update_config": {"monitor": "1ms"}})
     wait_for_start(1)
-    refusal = deploy(code=1)
-    shell(refusal.partition("To keep it, run:")[2].partition("To discard it")[0])
-    deploy()
+    deploy(environment={"RELEASE": "2"})
     wait_for_start(2)
     shell("hivewire service update -d --force kept_db")
     wait_for_start(3)

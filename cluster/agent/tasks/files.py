@@ -12,6 +12,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId
 from cluster.model.secret_config import template_data, template_text
 from cluster.model.service import TaskSpec
+from cluster.model.stack.shipped_directories import shipped_place
 from cluster.model.task import Task
 from cluster.model.templates import Functions, expand, values_of
 from cluster.runtime.base import TaskFile
@@ -70,7 +71,10 @@ def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFil
         data = content.data
         if content.is_template:
             data = template_data(expand(template_text(data), values, functions))
-        files.append(TaskFile(path, take(data), reference.uid, reference.gid, reference.mode))
+        # A secret is never copied into a volume, because it must not reach a disk.
+        is_shipped = reference not in spec.secrets and shipped_place(path, spec.mounts) is not None
+        access = (reference.uid, reference.gid, reference.mode)
+        files.append(TaskFile(path, take(data), *access, is_shipped=is_shipped))
     return tuple(files)
 
 

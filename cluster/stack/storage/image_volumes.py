@@ -1,15 +1,12 @@
-"""Gives the `VOLUME` paths of a service's image named volumes, as far as it expects that (pure).
+"""Gives the `VOLUME` paths of a new service's image named volumes, if it expects that (pure).
 
-Docker gives such a path an anonymous volume. Compose hands that volume to the next container, but
-each task of a service gets a new one. A service that was written for Compose therefore gets a
-*generated* volume instead, which has a name.
+The cluster keeps any anonymous volume with its replica. A service that was written for Compose gets
+a *generated* volume instead, whose name a backup script or another cluster can know in advance.
 
 Invariants:
 - The name of a generated volume depends only on the stack, the service and the path. Its suffix is
   the slot, because replicas do not share an anonymous volume either.
 - Once it is deployed, it stays mounted until the file mounts something else at its path.
-
-Source: decision 0074.
 """
 
 from __future__ import annotations
@@ -27,13 +24,21 @@ from cluster.compose.stack import Stack
 from cluster.compose.tree import YamlNode
 from cluster.model.container import Mount, MountKind
 from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.stack.compose_defaults import has_compose_defaults
 from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
-from cluster.model.templates import is_template
+from cluster.model.volume import is_system_path
 from cluster.stack.storage.shipping import hashed_name
 
 _SLOT = "{{.Task.Slot}}"
+_BINDS = "so each replica stays on its node, without failover"
+_LABEL = f"add `{NODE_BOUND_LABEL}: 'false'` to deploy.labels"
 _NAME = re.compile(rf"[^/]*-[0-9a-f]{{10}}\.([0-9]+|{re.escape(_SLOT)})")
+
+
+def volume_template(volume: str) -> str:
+    """Return the name of a generated volume, with the placeholder instead of its slot."""
+    return f"{volume.rpartition('.')[0]}.{_SLOT}"
 
 
 def is_image_volume(name: str) -> bool:
@@ -51,12 +56,6 @@ class ServiceVolumes:
     stack_name: str
     spec: Json
     definition: YamlNode
-    deployed: JsonObject | None
-    """The spec that the service has in the cluster."""
-    keeps_all: bool
-    """Whether the service expects every anonymous volume to outlive its task, as under Compose."""
-    gained: frozenset[str]
-    """The paths to which the file gives writable storage that the deployed service lacks."""
     generated: frozenset[str] = frozenset()
     """The paths at which `spec` mounts a generated volume."""
 
@@ -70,15 +69,7 @@ class ServiceVolumes:
             ComposeError: If the service has such a volume, and becomes global.
         """
         definition = stack.definitions["service"][str(spec["Name"])]
-        is_job = is_job_spec(JsonObject(spec))  # each run of a job starts empty
-        service = cls(
-            stack_name=stack.name,
-            spec=spec,
-            definition=definition,
-            deployed=deployed,
-            keeps_all=has_compose_defaults(JsonObject(spec).fields("Labels")) and not is_job,
-            gained=frozenset() if is_job else _gained_paths(JsonObject(spec), deployed),
-        )
+        service = cls(stack_name=stack.name, spec=spec, definition=definition)
         deployed_mounts = _mounts_of(deployed) if deployed else {}
         for path, mount in deployed_mounts.items():
             if mount.source == service._volume(path):
@@ -90,11 +81,6 @@ class ServiceVolumes:
         """The service's name in the cluster."""
         return str(self.spec["Name"])
 
-    @property
-    def replicas(self) -> int:
-        """The number of replicas, or 1 if the service has none."""
-        return JsonObject(self.spec).number("Mode.Replicated.Replicas") or 1
-
     def unnamed(self, declared: Iterable[str]) -> list[str]:
         """Return the `declared` paths without a mount, and those of listed anonymous volumes."""
         mounts = self._mounts()
@@ -105,27 +91,15 @@ class ServiceVolumes:
         """Return the paths at which each task would get an anonymous volume."""
         return [it for it in self.unnamed(declared) if self._enclosing(it) is None]
 
-    def keeps(self, path: str) -> bool:
-        """Return whether the data at a path must survive, although the file names no storage.
-
-        It must under Compose, and below a named volume, where the user expects it to be stored.
-        """
-        is_enclosed = self._enclosing(path) is not None
-        return self._may_generate(path) and (self.keeps_all or is_enclosed)
-
-    def needs_new_storage(self, declared: Iterable[str]) -> bool:
-        """Return whether it `keeps` a path, whose data may so far be in an anonymous volume."""
-        return any(map(self.keeps, self.unnamed(declared)))
-
     def is_left_out(self, volume: str) -> bool:
         """Return whether a volume is a generated one for which no path has storage yet."""
         with_storage = self._mounts().keys() - self.unnamed(())
         replaced_or_mounted = {self._volume(it) for it in with_storage}
-        return is_image_volume(volume) and _template(volume) not in replaced_or_mounted
+        return is_image_volume(volume) and volume_template(volume) not in replaced_or_mounted
 
     def with_bound_volumes(self, paths: Iterable[str], volumes: Iterable[str]) -> ServiceVolumes:
         """Mount those of the existing `volumes` that were generated for any of the `paths`."""
-        templates = set(map(_template, volumes))
+        templates = set(map(volume_template, volumes))
         service = self
         for path in self.unnamed(paths):
             if self._volume(path) in templates:
@@ -133,8 +107,9 @@ class ServiceVolumes:
         return service
 
     def with_new_volumes(self, declared: Iterable[str]) -> ServiceVolumes:
-        """Mount a generated volume at each anonymous path, if the service expects that."""
-        if not self.keeps_all:
+        """Mount a generated volume at each anonymous path of a server with Compose's defaults."""
+        spec = JsonObject(self.spec)
+        if is_job_spec(spec) or not has_compose_defaults(spec.fields("Labels")):
             return self
         service = self
         for path in self.unnamed(declared):
@@ -143,40 +118,32 @@ class ServiceVolumes:
                 service = service._with_volume(path)
         return service
 
-    def data_loss_warnings(self, declared: Iterable[str]) -> Iterator[str]:
-        """Yield a warning, with the lines to add, for each path that stays anonymous."""
-        for path in self.anonymous_paths(declared):
-            key = re.sub(r"[^a-zA-Z0-9]+", "-", self._words(path)).strip("-")
+    def notes(self, declared: Iterable[str]) -> Iterator[str]:
+        """Name the storage that binds the replicas, although the file does not call it a volume."""
+        spec = JsonObject(self.spec)
+        can_fail_over = "Replicated" in spec.fields("Mode")
+        if not can_fail_over or NODE_BOUND_LABEL in spec.fields("Labels"):
+            return
+        for path in sorted({*self.generated, *self.anonymous_paths(declared)}):
+            name = f"the volume {self._volume(path, 1)}"
+            storage = name if path in self.generated else "an anonymous volume"
             yield (
-                f"{path} ({self.name}) loses its data with each restart or update. To keep it, add "
-                f"`volumes: [{json.dumps(f'{key}:{path}')}]`, and `{key}:` to the file's `volumes`"
+                f"{path} ({self.name}) is {storage}, {_BINDS}. If it holds no data, use "
+                f"`tmpfs: [{json.dumps(path)}]` instead, or {_LABEL}"
             )
-
-    def notes(self) -> Iterator[str]:
-        """Describe the generated volumes."""
-        for path in sorted(self.generated):
-            yield (
-                f"{path} ({self.name}) is the volume {self._volume(path, 1)}, so the service is "
-                f"bound to its node. If it holds no data, use `tmpfs: [{json.dumps(path)}]` instead"
-            )
+        for mount in spec.items(MOUNTS):
+            is_written = mount.text("Type") == "bind" and not mount.flag("ReadOnly")
+            if is_written and not is_system_path(source := mount.text("Source")):
+                yield (
+                    f"{self.name} writes to {source}. If that is a directory on a local disk, it "
+                    f"keeps each replica on its node, without failover. If it holds no data, "
+                    f"add `:ro`, or {_LABEL}"
+                )
 
     def unshared_paths(self, declared: Iterable[str]) -> list[str]:
         """Return the paths whose volumes another service does not get with `volumes_from`."""
         per_service = (it.target for it in self._mounts().values() if ".Service." in it.source)
         return sorted({*self.generated, *self.anonymous_paths(declared), *per_service})
-
-    def restorable_volume(self, path: str, slot: int) -> str | None:
-        """Return the volume that a replica will have at a path, if `volume restore` can fill it."""
-        if path not in self.gained:
-            return self._volume(path, slot)
-        mount = self._mounts()[path]
-        name = mount.source.replace(_SLOT, str(slot))
-        is_replicated = "Replicated" in JsonObject(self.spec).fields("Mode")
-        # If replicas use the same name, the copy of one would replace that of another.
-        is_own = is_replicated and (_SLOT in mount.source or self.replicas == 1)
-        # A restore would create the volume without its driver options.
-        is_plain = mount.kind is MountKind.VOLUME and not mount.driver_options
-        return name if is_own and is_plain and not is_template(name) else None
 
     def _words(self, path: str) -> str:
         return self.name.removeprefix(self.stack_name) + path
@@ -233,35 +200,18 @@ class ServiceVolumes:
         return {**anonymous, "VolumeOptions": labeled, "Source": self._volume(path)}
 
 
-def _gained_paths(spec: JsonObject, deployed: JsonObject | None) -> frozenset[str]:
-    if deployed is None:
-        return frozenset()
-    written = {it.target for it in _mounts_of(spec).values() if it.source and not it.is_read_only}
-    had_storage = {it.target for it in _mounts_of(deployed).values() if it.source}
-    return frozenset(written - had_storage)
-
-
 def _mounts_of(spec: JsonObject) -> dict[str, Mount]:
-    """Return the kind, source, mode and driver options of each mount, by normalized target."""
+    """Return the kind, source and mode of each mount, by normalized target."""
     mounts: dict[str, Mount] = {}
     for mount in spec.items(MOUNTS):
         kind = MountKind.VOLUME if mount.text("Type") == "volume" else MountKind.BIND
         path = normpath(mount.text("Target"))
-        options = mount.fields("VolumeOptions.DriverConfig.Options")
-        pairs = tuple((key, str(value)) for key, value in options.items())
-        mounts[path] = Mount(
-            kind, path, mount.text("Source"), mount.flag("ReadOnly"), driver_options=pairs
-        )
+        mounts[path] = Mount(kind, path, mount.text("Source"), mount.flag("ReadOnly"))
     return mounts
 
 
 def _target(mount: Json) -> str:
     return normpath(str(mount["Target"]))
-
-
-def _template(volume: str) -> str:
-    """Return the name of a generated volume, with the placeholder instead of its slot."""
-    return f"{volume.rpartition('.')[0]}.{_SLOT}"
 
 
 def _is_anonymous(mount: Mount) -> bool:

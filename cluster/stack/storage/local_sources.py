@@ -14,12 +14,13 @@ from cluster.model.secret_config import CONFIG_BYTES_MAX
 from cluster.stack.project_files import link_error, mode_in
 from cluster.stack.storage.relative_mounts import local_paths
 from cluster.stack.storage.shipping import LocalFile, LocalSource
+from cluster.volumes.shipped_copies import RECORD
 
 ENTRIES_MAX = 200
 """Maximum number of files and subdirectories in a shipped directory. Each file is one mount."""
 DIRECTORY_BYTES_MAX = 4 * 1024 * 1024
 """Maximum size of a shipped directory. Every manager keeps all configs in memory."""
-_PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store")
+_PLACEHOLDERS = (".gitkeep", ".keep", ".gitignore", ".DS_Store", RECORD)
 """Files that are not shipped, and that do not make a directory's content worth keeping."""
 
 

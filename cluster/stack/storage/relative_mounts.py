@@ -1,10 +1,11 @@
 """Decides what becomes of a bind mount whose source is a path of the client (pure).
 
-Such a source is relative, or starts with `~`. It becomes a bind mount on the client's node, a named
-volume, or read-only configs. See `docs/guides/compose.md` for the rules, and decision 0063.
+Such a source is relative, or starts with `~`. It becomes a bind mount on the client's node,
+read-only configs, or a named volume, which gets copies of the directory's files. See
+`docs/guides/compose.md` for the rules.
 
 Invariants:
-- A target that is deployed keeps its kind of mount, and its volume or host path.
+- A target that is deployed keeps its volume or host path, as long as that may have data.
 - All new targets of one source get the same storage, so that they see the same data.
 - A service gets new storage only if the stack still mounts the data that the service has.
 """
@@ -21,7 +22,6 @@ from itertools import permutations
 
 from cluster.client.json_object import JsonObject
 from cluster.client.specs import bound_service, release_command
-from cluster.compose.build import read_build
 from cluster.compose.fields import Json, non_empty
 from cluster.compose.file_modes import FileModes, apply_file_modes
 from cluster.compose.mounts import client_paths
@@ -31,6 +31,8 @@ from cluster.compose.tree import ComposeError, Problems, YamlNode
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, numeric_owner
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.model.stack.image_volumes import is_random_name
+from cluster.model.stack.shipped_directories import SHIPPED_LABEL
 from cluster.stack.storage.image_volumes import is_image_volume
 from cluster.stack.storage.shared_volumes import share_directories
 from cluster.stack.storage.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
@@ -40,11 +42,15 @@ _FILE_NAME = re.compile(
 )
 _ON_NODE = "node.id=="
 _MISSING = "it does not exist. Create it, or use a named volume"
-_UNUSED = (
-    "the local files are not used. Copy them in with `hivewire cp PATH SERVICE:PATH`. To give up "
-    "the volume's files and ship these instead, scale the service to 0, run `hivewire volume "
-    "release {volume}`, deploy once without this mount, and add it again with `:ro`"
+_SHIPPED = (
+    ", with copies of the project's files. That keeps the service on one node, without failover. "
+    "If it only reads the directory, add `:ro`"
 )
+_STILL_BOUND = (
+    ", which may have data. To give that up, and let the service run on any node, scale it to 0, "
+    "run `hivewire volume release {volume}`, and deploy again"
+)
+_UNUSED = ", as before. The local files are not shipped: {cause}"
 _REMEDY = (
     "copy it to a node and mount that absolute path, build it into an image, or use a named volume "
     "to start without it"
@@ -57,8 +63,6 @@ class Deployed:
 
     services: Mapping[str, JsonObject]
     """The specs of the stack's services, by name."""
-    ids: Mapping[str, str]
-    """Their IDs, by name."""
     bindings: Sequence[JsonObject]
     """All volume bindings. They outlive their services."""
 
@@ -74,8 +78,6 @@ class _Use:
     definition: YamlNode
     image_volumes: Sequence[str]
     """The `VOLUME` paths of the service's image."""
-    is_code: bool
-    """Whether the source is within the context from which the service's image is built."""
 
     @property
     def target(self) -> str:
@@ -95,6 +97,8 @@ class _Storage:
     node: str = ""
     """For a bind mount, the ID of the node to which the service is tied."""
     volume_options: object = None
+    has_copies: bool = False
+    """Whether a volume has, or is to get, copies of the project's files."""
 
 
 def resolve_mounts(
@@ -124,20 +128,22 @@ def resolve_mounts(
     stack = replace(stack, services=deepcopy(stack.services))
     problems, notes = Problems(), list[str]()
     groups = _uses_by_path(stack, project, declared)
+    _add_nested_uses(stack.name, groups, deployed, inspect)
     new: list[_Use] = []
     volumes: set[str] = set()
     for path, uses in groups.items():
         with problems.collect():
             local = inspect(path)
-            shared = _earlier_storage(stack, path, uses, deployed)
-            if shared is None:
-                shared = _new_storage(stack.name, path, uses, local)
-                new += filter(_is_writable, uses)
-            for use in uses:
-                storage = _deployed_storage(use, deployed) or shared
-                if storage.kind == "configs" and _deployed_storage(use, deployed) is None:
+            storages, is_new = _choose_storage(stack, path, uses, local, deployed)
+            new += (it for it in uses if is_new and _is_writable(it))
+            for use, storage in zip(uses, storages, strict=True):
+                if (
+                    storage.kind == "configs"
+                    and local.is_file
+                    and _deployed_storage(use, deployed) is None
+                ):
                     _check_is_not_data(use)
-                notes += _apply(use, storage, local, shipper)
+                notes += _apply(use, storage, local, shipper, is_written=_is_written(uses))
                 if storage.kind == "volume":
                     volumes.add(path)
     problems.check()
@@ -148,11 +154,9 @@ def resolve_mounts(
     directories = {str(use.mount["Source"]) for path in volumes for use in groups[path]}
     for spec in stack.services:
         share_directories(spec, directories)
-    notes += (
-        f"{groups[outer][0].name} does not contain {groups[inner][0].name}: they are stored apart"
-        for inner, outer in permutations(groups, 2)
-        if is_below(inner, outer) and volumes & {inner, outer}
-    )
+    for outer, inner in _nested_directories(groups, inspect):
+        if volumes & {inner, outer}:
+            notes += _apart_notes(groups, outer, inner)
     notes += _set_file_modes(stack, deployed, {**stack.file_modes, **shipper.modes})
     configs = [*stack.configs, *shipper.configs.values()]
     return replace(stack, configs=configs, notes=[*stack.notes, *dict.fromkeys(notes)])
@@ -179,19 +183,117 @@ def _uses_by_path(
     for spec in stack.services:
         paths = client_paths(stack.definitions["service"][str(spec["Name"])], project.directory)
         volumes = declared[str(spec["Name"])] or ()
-        definition = stack.definitions["service"][str(spec["Name"])]
-        image = JsonObject(spec).text("TaskTemplate.ContainerSpec.Image")
-        context = read_build(definition, image, project).context if definition.has("build") else ""
         for mount in container_of(spec, "Mounts"):
             if found := paths.get(str(mount["Target"])):
                 path = posixpath.normpath(str(mount["Source"]))
-                is_code = bool(context) and is_below(f"{path}/", context)
-                groups[path].append(_Use(spec, mount, *found, volumes, is_code))
+                groups[path].append(_Use(spec, mount, *found, volumes))
     return groups
+
+
+def _nested_directories(
+    groups: Mapping[str, Sequence[_Use]], inspect: Callable[[str], LocalSource]
+) -> Iterator[tuple[str, str]]:
+    """Yield each source with each source inside of it that is no file, outermost first."""
+    for outer, inner in permutations(sorted(groups), 2):
+        if is_below(inner, outer) and not inspect(inner).is_file:
+            yield outer, inner
+
+
+def _uncovered_target(use: _Use, outer: str, inner: str) -> str:
+    """Return where a use of `outer` shows `inner`, or "" if the service mounts something there."""
+    target = use.target + inner.removeprefix(outer)
+    for mount in container_of(use.spec, "Mounts"):
+        other = posixpath.normpath(str(mount["Target"]))
+        if is_below(other, use.target) and is_below(f"{target}/", other):
+            return ""
+    return target
+
+
+def _add_nested_uses(
+    stack: str,
+    groups: Mapping[str, list[_Use]],
+    deployed: Deployed,
+    inspect: Callable[[str], LocalSource],
+) -> None:
+    """Mount a source within each mount of its parent too, because volumes do not nest.
+
+    A service that mounts `./data` thus sees the files that another one writes to `./data/db`.
+    """
+    for outer, inner in _nested_directories(groups, inspect):
+        if not _is_written([*groups[outer], *groups[inner]]):
+            continue
+        for use in groups[outer]:
+            if not (target := _uncovered_target(use, outer, inner)):
+                continue
+            mount = {**use.mount, "Source": inner, "Target": target}
+            nested = replace(use, mount=mount, name=groups[inner][0].name)
+            if not _may_hide_files(stack, use, nested, groups[inner], deployed):
+                container_of(use.spec, "Mounts").append(mount)
+                groups[inner].append(nested)
+
+
+def _may_hide_files(
+    stack: str, outer: _Use, nested: _Use, others: Sequence[_Use], deployed: Deployed
+) -> bool:
+    """Return whether the storage of `outer` may have files of its own at the target of `nested`."""
+    if storage := _deployed_storage(outer, deployed):
+        return storage.kind != "configs" and _deployed_storage(nested, deployed) is None
+    names = {it.text("Name") for it in deployed.bindings}
+    if names.isdisjoint({_volume(stack, [outer]).source, outer.mount["Source"]}):
+        return False
+    # After `stack rm`, only a binding shows that the service had the nested mount.
+    own = {it.text("Name") for it in deployed.bindings if bound_service(it) == outer.spec["Name"]}
+    has_other_target = any(it.spec is outer.spec for it in others)
+    return has_other_target or own.isdisjoint(
+        {_volume(stack, others).source, nested.mount["Source"]}
+    )
+
+
+def _apart_notes(groups: Mapping[str, Sequence[_Use]], outer: str, inner: str) -> Iterator[str]:
+    """Name the mounts of `outer` that had data before `inner` could be mounted within them."""
+    for use in groups[outer]:
+        if target := _uncovered_target(use, outer, inner):
+            yield (
+                f"{target} ({use.spec['Name']}) is not {groups[inner][0].name}, because "
+                f"{use.name} was deployed without it"
+            )
 
 
 def _is_writable(use: _Use) -> bool:
     return not use.mount.get("ReadOnly")
+
+
+def _is_written(uses: Sequence[_Use]) -> bool:
+    return any(map(_is_writable, uses))
+
+
+def _choose_storage(
+    stack: Stack, path: str, uses: Sequence[_Use], local: LocalSource, deployed: Deployed
+) -> tuple[list[_Storage], bool]:
+    """Return the storage for each use of a source, and whether the source gets new storage."""
+    volume = _volume(stack.name, uses)
+    shared = _earlier_storage(stack, path, uses, deployed)
+    is_new = shared is None
+    shared = shared or _new_storage(stack.name, path, uses, local)
+    is_bound = any(it.text("Name") == volume.source for it in deployed.bindings)
+    is_plain_directory = local.exists and not _obstacle(local)
+    storages: list[_Storage] = []
+    for use in uses:
+        storage = _deployed_storage(use, deployed) or shared
+        is_own_volume = storage.source == volume.source or storage.has_copies
+        if storage.source == volume.source and local.files and not (_is_written(uses) or is_bound):
+            storage = _Storage("configs")  # its data was given up
+        elif _can_be_copied(local) and is_own_volume:
+            storage = replace(storage, has_copies=True)
+        elif storage.kind == "configs" and _is_written(uses) and is_plain_directory:
+            storage = replace(volume, has_copies=True)  # nothing could be written there so far
+        storages.append(storage)
+    return storages, is_new
+
+
+def _can_be_copied(local: LocalSource) -> bool:
+    """Return whether a source is a directory whose files a volume can follow."""
+    return bool(local.files) and not _obstacle(local)
 
 
 def _volume(stack: str, uses: Sequence[_Use]) -> _Storage:
@@ -238,73 +340,94 @@ def _deployed_storage(use: _Use, deployed: Deployed) -> _Storage | None:
         if is_image_volume(mount.text("Source")) and not _is_writable(use):
             return None  # the file replaces that volume with files to ship
         if mount.text("Source"):  # the data of a tmpfs or an anonymous volume ends with its task
-            return _Storage("volume", mount.text("Source"), "", mount.get("VolumeOptions"))
+            has_copies = SHIPPED_LABEL in mount.fields("VolumeOptions.Labels")
+            options = mount.get("VolumeOptions")
+            return _Storage("volume", mount.text("Source"), "", options, has_copies)
     is_shipped = any(it.text("File.Name") == target for it in task.items("ContainerSpec.Configs"))
     return _Storage("configs") if is_shipped else None
 
 
 def _new_storage(stack: str, path: str, uses: Sequence[_Use], local: LocalSource) -> _Storage:
     """Choose the storage of a source that was never deployed. It is writable if any use is."""
-    if not any(map(_is_writable, uses)):
+    if not _is_written(uses):
         return _Storage("configs")
     use = uses[0]
     if local.node and local.exists and not local.is_empty_directory:
         return _Storage("bind", path, local.node)
     if not local.exists and all(map(_FILE_NAME.fullmatch, (path, use.target))):
         raise use.error("it seems to be a file, and does not exist")
-    if not local.exists or not (local.files or local.obstacle):
+    if not local.exists or not (local.files or local.obstacle) or _can_be_copied(local):
         return _volume(stack, uses)
-    if local.files and not any(it.data for it in local.files.values()):
+    if local.is_file and not local.files[""].data:
         # Nothing can be read from it, so it is a place for the service's state, as `acme.json` is.
         raise use.error(
-            "it is writable and has no content, but shipped files are read-only. If the service "
-            "writes to it, keep the file in a directory with a named volume. Otherwise, add `:ro`"
+            "it is writable and has no content, but a single file is read-only. If the service "
+            "writes to it, mount its directory. Otherwise, add `:ro`"
         )
-    if all(it.is_code for it in uses if _is_writable(it)):
-        return _Storage("configs")
-    if binary := next((name for name, it in local.files.items() if name and not it.is_text), ""):
+    if not local.is_file and not local.obstacle:
         raise use.error(
-            f"it is writable, and {binary} is not a text file. If the service only reads it, add "
-            f"`:ro`. Otherwise, {_REMEDY}"
+            f"it is writable, and {_obstacle(local)}. If the service only reads it, add `:ro`. "
+            f"Otherwise, {_REMEDY}"
         )
     return _Storage("configs")
 
 
+def _obstacle(local: LocalSource) -> str:
+    """Return why a volume cannot follow a source's files, or "" if it can."""
+    if local.is_file:
+        return "it is a single file"
+    database = local.possible_database()
+    return local.obstacle or (database and f"{database} may belong to a database")
+
+
 def _check_is_not_data(use: _Use) -> None:
-    """Reject shipping to a writable `VOLUME`, whose owner an entrypoint typically changes."""
+    """Reject a single file in a writable `VOLUME`, whose owner an entrypoint typically changes."""
     for path in use.image_volumes:
         if _is_writable(use) and is_below(f"{use.target}/", path):
             raise use.error(
-                f"the image stores data in {path}, and shipped files are read-only. Use a named "
-                "volume, and copy the files into it with `hivewire cp PATH SERVICE:PATH`. A single "
-                "file can be a secret with the `uid` of the image's user. If the service neither "
-                "writes to it nor changes its owner, add `:ro`"
+                f"the image stores data in {path}, and a single file is read-only. Mount its "
+                "directory, or make it a secret with the `uid` of the image's user. If the "
+                "service neither writes to it nor changes its owner, add `:ro`"
             )
 
 
-def _apply(use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper) -> Iterator[str]:
+def _apply(
+    use: _Use, storage: _Storage, local: LocalSource, shipper: Shipper, *, is_written: bool
+) -> Iterator[str]:
     """Change a service spec to use the storage, and yield notes for the user."""
     subject = f"{use.name} ({use.spec['Name']})"
     if storage.kind == "configs":
-        if not local.exists or local.obstacle:
-            cause = f"{local.obstacle}. Instead, {_REMEDY}" if local.exists else _MISSING
-            raise use.error(cause)
+        _check_can_ship(use, local, local.obstacle)
         shipper.ship(use.spec, use.mount, use.name, local)
         if _is_writable(use):
-            yield f"{subject} is shipped read-only: if the service writes to it, use a named volume"
+            yield f"{subject} is shipped read-only, because {_obstacle(local)}"
         return
     use.mount.update(Type=storage.kind, Source=storage.source)
     if storage.kind == "volume":
         use.mount.pop("BindOptions", None)
         use.mount.update(non_empty(VolumeOptions=storage.volume_options))
-        remedy = _UNUSED.format(volume=storage.source)
-        unused = f", as before: {remedy}" if local.files or local.obstacle else ""
-        yield f"{subject} is the volume {storage.source}{unused}"
+        remark = _UNUSED.format(cause=_obstacle(local)) if _obstacle(local) else ""
+        if storage.has_copies:
+            _check_can_ship(use, local, _obstacle(local))
+            shipper.ship_into(use.spec, use.mount, use.name, local)
+            remark = _SHIPPED if _is_writable(use) else ""
+            if not is_written:
+                remark = _STILL_BOUND.format(volume=storage.source)
+        elif local.files and not remark:
+            remark = _UNUSED.format(cause="the volume was deployed for another source")
+        yield f"{subject} is the volume {storage.source}{remark}"
     elif storage.node:
         _tie_to_node(use.spec, storage.node)
         yield f"{subject} is {storage.source} on node {storage.node}, where the service stays"
     else:
         yield f"{subject} is {storage.source} on the nodes, as before"
+
+
+def _check_can_ship(use: _Use, local: LocalSource, obstacle: str) -> None:
+    if not local.exists:
+        raise use.error(_MISSING)
+    if obstacle:
+        raise use.error(f"{obstacle}. Instead, {_REMEDY}")
 
 
 def _tie_to_node(spec: Json, node: str) -> None:
@@ -329,13 +452,15 @@ def _check_no_data_is_hidden(use: _Use, stack: Stack, deployed: Deployed) -> Non
     renamed = deployed.services.keys() - stack.definitions["service"].keys()
     for binding in deployed.bindings:
         name, owner = binding.text("Name"), bound_service(binding)
-        if is_image_volume(name):
+        if is_image_volume(name) or is_random_name(name):
             continue  # it stays mounted, unless the file replaces it at its own path
         if name not in mounted and (owner == service or (owner in renamed and "/" in name)):
             raise use.error(
                 f"{owner} has data in {name} on node {binding.text('Node')}. Mount that instead "
                 f"or, to give it up, stop the service and run `{release_command(binding)}`"
             )
+    if SHIPPED_LABEL in JsonObject(use.mount).fields("VolumeOptions.Labels"):
+        return  # the project's files are meant to cover those of an outer mount
     for mount in _deployed_task(use, deployed).items("ContainerSpec.Mounts"):
         outer = posixpath.normpath(mount.text("Target"))
         if use.mount["Type"] == "volume" and mount.text("Source") and is_below(use.target, outer):

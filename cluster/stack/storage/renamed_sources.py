@@ -1,7 +1,7 @@
 """Rejects a mount that moves because release 0.4 gave `COMPOSE_PROJECT_NAME` another value (pure).
 
 The managers protect bound sources, and print better remedies. They cannot protect the others, such
-as NFS volumes and most host paths.
+as NFS volumes and shared host paths.
 """
 
 from __future__ import annotations

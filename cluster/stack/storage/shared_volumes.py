@@ -52,9 +52,13 @@ def with_shared_volumes(specs: Sequence[Json]) -> list[Json]:
 def share_directories(spec: Json, volumes: set[str]) -> None:
     """Label a spec in place if its replicas write only to `volumes`, which stand for directories.
 
-    With `docker compose`, all replicas see the same directory.
+    With `docker compose`, all replicas see the same directory. Replicas with a port in host mode
+    cannot run on one node.
     """
     service = JsonObject(spec)
+    ports = service.items("EndpointSpec.Ports")
+    if any(it.text("PublishMode") == "host" and it.number("PublishedPort") for it in ports):
+        return
     if _may_share(service) and set[str]() < _written(service) <= volumes:
         spec.update(_labeled(service, SHARED_VOLUMES_LABEL, "true").fields())
 

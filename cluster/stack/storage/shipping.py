@@ -1,25 +1,33 @@
-"""Ships a client's file or small directory to a service as read-only configs (pure).
+"""Ships a client's file or small directory to a service as configs, one for each file (pure).
 
-Each file is one config. A directory is also an empty read-only tmpfs below its files, so that it
-hides the image's directory as a bind mount does, and so that no write to it is silently lost.
+A read-only directory is also an empty read-only tmpfs below its files, so that it hides the image's
+directory as a bind mount does, and so that no write to it is silently lost. A writable one is a
+volume, into which the node copies the files (`cluster.model.stack.shipped_directories`).
 """
 
 from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from hashlib import sha256
+from itertools import filterfalse
 from typing import cast
 
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import SOURCE_LABEL, Json, file_content, scoped
 from cluster.compose.file_modes import FileMode
 from cluster.model.label_names import STACK_LABEL
+from cluster.model.stack.shipped_directories import SHIPPED_LABEL, ShippedDirectory
 
 _NAME_LENGTH_MAX = 64
 _HASH_LENGTH = 10
+_ASSET = re.compile(
+    r".*\.(avif|bmp|gif|ico|jpe?g|png|webp|eot|otf|ttf|woff2?|mp[34]|ogg|wav|webm|pdf|br|gz|tgz|zip"
+    r"|class|jar|mo|pyc|wasm|der|jks|p12|pfx)",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +58,23 @@ class LocalSource:
     obstacle: str = ""
     """The reason why the source cannot be shipped, such as its size."""
 
+    @property
+    def is_file(self) -> bool:
+        """Whether the source is a single file."""
+        return "" in self.files
+
+    def possible_database(self) -> str:
+        """Return a file that may be a part of a database, or "" if there is none.
+
+        The files of a database are valid only together, and a copy's files follow the project one
+        by one. Text, media and compiled code stand alone.
+        """
+        binary = (name for name, file in self.files.items() if not file.is_text)
+        return next((it for it in binary if not self._stands_alone(it)), "")
+
+    def _stands_alone(self, name: str) -> bool:
+        return bool(_ASSET.fullmatch(name)) or self.files[name].data.startswith(b"\x7fELF")
+
 
 class Shipper:
     """Collects the configs for the shipped files of one deployment."""
@@ -72,33 +97,39 @@ class Shipper:
         """The mode of each config's file, for `apply_file_modes`."""
 
     def ship(self, spec: Json, mount: Json, name: str, local: LocalSource) -> None:
-        """Replace `mount` in a service spec with the files of its source, called `name`."""
-        mounts, references = container_of(spec, "Mounts"), container_of(spec, "Configs")
+        """Replace `mount` in a service spec with the read-only files of its source `name`."""
+        mounts = container_of(spec, "Mounts")
         mounts.remove(mount)
         target = posixpath.normpath(str(mount["Target"]))
-        others = [str(it["Target"]) for it in mounts]
-        files = (*references, *container_of(spec, "Secrets"))
-        others += (JsonObject(it).text("File.Name") for it in files)
-        inner = [it for it in map(posixpath.normpath, others) if is_below(it, target)]
+        directory = ShippedDirectory(covered=_covered_paths(spec, target))
+        paths = () if local.is_file else ("", *local.empty_directories)
+        for path in filterfalse(directory.covers, paths):
+            place = posixpath.normpath(f"{target}/{path}")
+            options = {"ReadOnly": True, "TmpfsOptions": {"Mode": 0o755}}
+            mounts.append({"Type": "tmpfs", "Target": place, **options})
+        self._add_files(spec, target, name, local, directory)
 
-        def visible(paths: Iterable[str]) -> dict[str, str]:
-            """Map paths to their targets, except those that the service's other mounts cover."""
-            targets = {path: posixpath.normpath(f"{target}/{path}") for path in paths}
-            return {
-                k: v for k, v in targets.items() if not any(is_below(f"{v}/", it) for it in inner)
-            }
+    def ship_into(self, spec: Json, mount: Json, name: str, local: LocalSource) -> None:
+        """Have the nodes copy the files of the directory `name` into the volume of `mount`."""
+        target = posixpath.normpath(str(mount["Target"]))
+        directory = ShippedDirectory(covered=_covered_paths(spec, target))
+        empty = tuple(filterfalse(directory.covers, local.empty_directories))
+        options = JsonObject(mount).at("VolumeOptions")
+        label = replace(directory, directories=empty).label()
+        labels = {**options.fields("Labels"), SHIPPED_LABEL: label}
+        mount["VolumeOptions"] = {**options.fields(), "Labels": labels}
+        self._add_files(spec, target, name, local, directory)
 
-        directories = () if "" in local.files else ("", *local.empty_directories)
-        for path in visible(directories).values():
-            mounts.append(
-                {"Type": "tmpfs", "Target": path, "ReadOnly": True, "TmpfsOptions": {"Mode": 0o755}}
-            )
-        for path, place in visible(local.files).items():
+    def _add_files(
+        self, spec: Json, target: str, name: str, local: LocalSource, directory: ShippedDirectory
+    ) -> None:
+        for path in filterfalse(directory.covers, local.files):
             file = local.files[path]
             config = self._config(f"{name}/{path}" if path else name, file.data)
             self.modes["config", config] = file.mode
+            place = posixpath.normpath(f"{target}/{path}")
             public = {"Name": place, "UID": "0", "GID": "0", "Mode": file.mode.public_bits}
-            references.append({"File": public, "ConfigName": config})
+            container_of(spec, "Configs").append({"File": public, "ConfigName": config})
 
     def _config(self, source: str, data: bytes) -> str:
         """Return the name of the config for one file."""
@@ -111,6 +142,15 @@ class Shipper:
         name = next((it.text("Name") for it in same), new)
         self.configs[name] = {"Name": name, **request}
         return name
+
+
+def _covered_paths(spec: Json, target: str) -> tuple[str, ...]:
+    """Return the paths within `target` that a service's other mounts and files cover."""
+    files = (*container_of(spec, "Configs"), *container_of(spec, "Secrets"))
+    paths = [str(it["Target"]) for it in container_of(spec, "Mounts")]
+    paths += (JsonObject(it).text("File.Name") for it in files)
+    inner = {it[len(target) + 1 :] for it in map(posixpath.normpath, paths) if is_below(it, target)}
+    return tuple(sorted(it for it in inner if not any(is_below(it, other) for other in inner)))
 
 
 def container_of(spec: Json, key: str) -> list[Json]:

@@ -1,12 +1,11 @@
 """Asks the images and the nodes for the facts that `volume_decision` needs. It changes nothing.
 
-Both are untrusted, and their answers end up in specs and in commands that the user pastes. Only a
-random name is accepted for an anonymous volume, and only a path that `plain_paths` accepts.
+Both are untrusted, and their answers end up in specs. `plain_paths` filters them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from posixpath import normpath
@@ -15,12 +14,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject
 from cluster.model.container import is_container_image
-from cluster.model.stack.image_volumes import (
-    SERVICE_LABEL,
-    SLOT_LABEL,
-    TARGET_LABEL,
-    is_random_name,
-)
+from cluster.model.stack.image_volumes import TARGET_LABEL
 from cluster.model.templates import is_template
 from cluster.runtime.shim.rootfs import is_kernel_path
 from cluster.stack.images.resolver import NODE_TIMEOUT_S
@@ -32,22 +26,7 @@ from cluster.stack.images.selection import (
     PinnedImage,
     possible_choices,
 )
-from cluster.stack.storage.volume_facts import (
-    AnonymousMount,
-    AnonymousVolume,
-    DeclaredVolumes,
-    LabeledVolume,
-    NodeQuestions,
-    NodeVolumes,
-    StartedTask,
-    VolumeListing,
-)
-
-_TASK_LABEL = "com.docker.swarm.task.id"
-_SLOT_DIGITS_MAX = 9
-"""A hostile node could send more digits than `int` accepts."""
-_VOLUMES = "/volumes"
-_CONTAINERS = "/containers/json?all=true"
+from cluster.stack.storage.volume_decision import DeclaredVolumes, EarlierPaths
 
 
 def plain_paths(paths: Iterable[str]) -> list[str]:
@@ -60,30 +39,16 @@ def plain_paths(paths: Iterable[str]) -> list[str]:
     return sorted(it for it in allowed if it.isprintable() and not is_template(it))
 
 
-def started_tasks(
-    services: Mapping[str, JsonObject], tasks: Sequence[JsonObject], nodes: Sequence[JsonObject]
-) -> dict[str, list[StartedTask]]:
-    """Return the last task that each replica has started, by service name (pure).
-
-    The tasks of a removed node are left out, because their data is gone.
-    """
-    node_ids = {it.text("ID") for it in nodes}
+def task_nodes(
+    services: Mapping[str, JsonObject], tasks: Sequence[JsonObject]
+) -> dict[str, list[str]]:
+    """Return the nodes on which each service has started a task, by service name (pure)."""
     names = {service.text("ID"): name for name, service in services.items()}
-    latest: dict[str, dict[int | str, StartedTask]] = {name: {} for name in services}
-    for task in sorted(tasks, key=_recency):
-        name = names.get(task.text("ServiceID"))
-        node = task.text("NodeID")
-        slot = task.number("Slot")
-        has_started = bool(task.get("Status.ContainerStatus"))
-        if name is not None and has_started and node in node_ids:
-            replica = slot or node  # a global service has no slots
-            latest[name][replica] = StartedTask(task.text("ID"), node, slot or 1)
-    return {name: list(replicas.values()) for name, replicas in latest.items()}
-
-
-def _recency(task: JsonObject) -> tuple[bool, str]:
-    """Rank a running task highest: it has the data, even if a successor has failed to start."""
-    return task.text("Status.State") == "running", task.text("CreatedAt")
+    nodes: dict[str, list[str]] = {name: [] for name in services}
+    for task in tasks:
+        if task.get("Status.ContainerStatus") and task.text("ServiceID") in names:
+            nodes[names[task.text("ServiceID")]].append(task.text("NodeID"))
+    return nodes
 
 
 @dataclass(slots=True)
@@ -109,16 +74,16 @@ class VolumeSurvey:
         self,
         requests: Mapping[str, ImageRequest],
         facts: ImageFacts,
-        tasks: Mapping[str, Sequence[StartedTask]],
+        nodes: Mapping[str, Sequence[str]],
         *,
         frozen: frozenset[str],
     ) -> DeclaredVolumes:
-        """Read the `VOLUME` paths of every image that a service may get.
+        """Read the `VOLUME` paths of every image that a service may get, by reference.
 
         Args:
             requests: The image request of each service, by name.
             facts: The results of their lookups.
-            tasks: The started tasks of each deployed service, by name.
+            nodes: The `task_nodes` of each deployed service, by name.
             frozen: The services that keep their image unless they are thawed.
         """
         declared: dict[str, Sequence[str] | None] = {}
@@ -130,7 +95,7 @@ class VolumeSurvey:
                     declared[image] = []
                     continue
                 found = sources.setdefault(image, _ImageSources(image))
-                found.task_nodes += (it.node for it in tasks.get(name, ()))
+                found.task_nodes += nodes.get(name, ())
                 if _may_ask_registry(request, facts):
                     found.registry_login = choice.login
         paths = self._daemon.read_each(self._read_declared, sources.values())
@@ -151,21 +116,15 @@ class VolumeSurvey:
                 return plain_paths(found.fields("Config.Volumes"))
         return None
 
-    def node_volumes(self, questions: NodeQuestions) -> NodeVolumes:
-        """Ask the nodes for their volumes and mounts."""
-        requests = [(node, _VOLUMES) for node in sorted(questions.volumes)]
-        requests += [(node, _CONTAINERS) for node in sorted(questions.mounts)]
-        answers = self._daemon.read_each(lambda request: self._ask(*request), requests)
-        listings: dict[str, VolumeListing] = {}
-        mounts: dict[str, Sequence[AnonymousMount]] = {}
-        for (node, path), answer in zip(requests, answers, strict=True):
-            if answer is None:
-                continue
-            if path == _VOLUMES:
-                listings[node] = _read_listing(node, answer.items("Volumes"))
-            else:
-                mounts[node] = list(_anonymous_mounts(answer.items()))
-        return NodeVolumes(listings, mounts)
+    def earlier_paths(self, nodes: Sequence[str]) -> EarlierPaths:
+        """Ask nodes for the paths in the labels of their volumes."""
+        answers = self._daemon.read_each(lambda node: self._ask(node, "/volumes"), nodes)
+        paths: dict[str, list[str] | None] = dict.fromkeys(nodes)
+        for node, answer in zip(nodes, answers, strict=True):
+            if answer is not None:
+                labels = (it.fields("Labels") for it in answer.items("Volumes"))
+                paths[node] = plain_paths(str(it.get(TARGET_LABEL, "")) for it in labels)
+        return paths
 
     def _ask(self, node: str, path: str) -> JsonObject | None:
         """Send a GET request to a node, and return the response, or None for any error."""
@@ -193,32 +152,3 @@ def _may_ask_registry(request: ImageRequest, facts: ImageFacts) -> bool:
     if request.is_built or request.query is None:
         return False
     return isinstance(facts.lookups[request.query], PinnedImage)
-
-
-def _read_listing(node: str, volumes: Sequence[JsonObject]) -> VolumeListing:
-    labeled: list[LabeledVolume] = []
-    for volume in volumes:
-        labels = volume.fields("Labels")
-        service = labels.get(SERVICE_LABEL)
-        targets = plain_paths([str(labels.get(TARGET_LABEL, ""))])
-        if isinstance(service, str) and targets:
-            retained = _retained_volume(node, volume, targets[0])
-            labeled.append(LabeledVolume(service, targets[0], volume.text("CreatedAt"), retained))
-    return VolumeListing(frozenset(it.text("Name") for it in volumes), labeled)
-
-
-def _retained_volume(node: str, volume: JsonObject, target: str) -> AnonymousVolume | None:
-    name = volume.text("Name")
-    slot = str(volume.fields("Labels").get(SLOT_LABEL))
-    if not (is_random_name(name) and slot.isdecimal()):
-        return None
-    return AnonymousVolume(name, node, int(slot[:_SLOT_DIGITS_MAX]) or 1, target, is_retained=True)
-
-
-def _anonymous_mounts(containers: Iterable[JsonObject]) -> Iterator[AnonymousMount]:
-    for container in containers:
-        task_id = str(container.fields("Labels").get(_TASK_LABEL, ""))
-        for mount in container.items("Mounts"):
-            targets = plain_paths([mount.text("Destination")])
-            if is_random_name(mount.text("Name")) and targets:
-                yield AnonymousMount(task_id, mount.text("Name"), targets[0])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from base64 import b64decode
 from collections.abc import Generator
 from contextlib import contextmanager, nullcontext
@@ -28,10 +27,13 @@ class Shop:
         self.m1 = self.cluster["m1"]
         self.directory = world.root / "shop"
         self.directory.mkdir()
+        self.labels: dict[str, str] = {}
         self._world = world
 
     def deploy(self, *mounts: str, status: int = 0) -> str:
-        db = {"image": "host", "command": "sleep infinity", "volumes": mounts}
+        db: dict[str, object] = {"image": "host", "command": "sleep infinity", "volumes": mounts}
+        if self.labels:
+            db["deploy"] = {"labels": self.labels}
         file = self.directory / "compose.yaml"
         file.write_text(json.dumps({"services": {"db": db}, "volumes": {"data": None}}))
         return self.m1.hivewire(f"stack deploy -c {file} shop", status=status)
@@ -146,24 +148,50 @@ def test_files_of_a_volume_are_given_up_for_shipped_ones(world: World) -> None:
     stored.write_text("stored")
     (shop.directory / "dags").mkdir()
     (shop.directory / "dags/a.py").write_text("local")
+    shop.deploy("./dags:/dags")
 
-    note = shop.deploy("./dags:/dags")
+    note = shop.deploy("./dags:/dags:ro")
     assert (shop.path("/dags") / "a.py").read_text() == "stored"
-    (volume,) = re.findall(r"is the volume (\S+), as before", note)
-    assert f"service to 0, run `hivewire volume release {volume}`, deploy once without" in note
+    assert "scale it to 0, run `hivewire volume release" in note
     shop.m1.hivewire("service scale shop_db=0")
     Remedy(note).run(shop.m1, "volume release", stdin="y\n")
-    shop.deploy()
-    shop.deploy("./dags:/dags:ro")
+    assert "is the volume" not in shop.deploy("./dags:/dags:ro")
     configs = shop.m1.get("/services/shop_db").items("Spec.TaskTemplate.ContainerSpec.Configs")
     (shipped,) = (it.text("ConfigID") for it in configs if it.text("File.Name") == "/dags/a.py")
     assert b64decode(shop.m1.get(f"/configs/{shipped}").text("Spec.Data")) == b"local"
     assert stored.read_text() == "stored", "no file is deleted"
 
 
+def check_directory_becomes_writable(world: World, replicas: int, order: str) -> None:
+    shop = Shop(world, workers=2)
+    (shop.directory / "html").mkdir()
+    file = shop.directory / "compose.yaml"
+    deploy = {"replicas": replicas, "update_config": {"order": order}}
+    for mount, page in (("./html:/html:ro", "1"), ("./html:/html", "1"), ("./html:/html", "2")):
+        (shop.directory / "html/index.html").write_text(page)
+        web = {"image": "host", "command": "sleep infinity", "volumes": [mount], "deploy": deploy}
+        file.write_text(json.dumps({"services": {"web": web}}))
+        shop.m1.hivewire(f"stack deploy -c {file} shop")
+        nodes = {it.node for it in shop.m1.wait_running("shop_web", replicas)}
+        assert len(nodes) == (replicas if mount.endswith(":ro") else 1)
+
+
+@simulated
+def test_three_replicas_keep_running_when_their_directory_becomes_writable(world: World) -> None:
+    check_directory_becomes_writable(world, 3, "stop-first")
+
+
+@simulated
+def test_start_first_replica_keeps_running_when_its_directory_becomes_writable(
+    world: World,
+) -> None:
+    check_directory_becomes_writable(world, 1, "start-first")
+
+
 @simulated
 def test_host_path_with_the_old_project_name_is_kept_or_given_up(world: World) -> None:
     shop = Shop(world)
+    shop.labels["hivewire.node-bound"] = "false"  # the managers protect a bound path
     for name in ("old", "shop"):
         (world.root / "srv" / name).mkdir(parents=True)
     old = f"{world.root}/srv/old:/data"

@@ -5,6 +5,7 @@ The files are in `tests/data/compose`. Their images are stand-ins that serve HTT
 
 from __future__ import annotations
 
+import re
 import shutil
 import tomllib
 from collections.abc import Iterator
@@ -101,10 +102,10 @@ services:
 """)
     (server / "old").mkdir()
     (server / "old/rows").write_bytes(b"\0old")
-    assert "rows is not a text file" in laptop.run(server, "stack", "deploy", status=1)
+    assert "rows may belong to a database" in laptop.run(server, "stack", "deploy", status=1)
 
     deploy, node = f"stack deploy -c {server}/compose.yaml", laptop.lab["m1"]
-    assert "rows is not a text file" in node.hivewire(deploy, status=1)  # as if forwarded
+    assert "rows may belong to a database" in node.hivewire(deploy, status=1)  # as if forwarded
     assert "where the service stays" in node.run(f"{HIVEWIRE} {deploy}")
     laptop.check("kept_db", "grep server /app.conf; echo new > /new/rows")
     has_data = "grep old /old/rows; grep new /new/rows"
@@ -117,6 +118,35 @@ services:
     assert f"has data in {server}/old on node m1" in laptop.run(other, "stack", "deploy", status=1)
     laptop.run(server, "stack", "deploy")
     laptop.check("kept_db", has_data)
+
+
+def test_directory_keeps_writes_and_follows_the_project(laptop: Laptop, tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    data.mkdir()
+    for name in ("db.json", "page", "old"):
+        (data / name).write_text("one")
+    (tmp_path / "compose.yaml").write_text("""
+name: site
+services:
+  app: {image: nginx, user: "1000", volumes: ["./data:/d"]}
+  web: {image: nginx, volumes: ["./data:/d"], deploy: {replicas: 3}}
+""")
+    laptop.run(tmp_path, "stack", "deploy")
+    laptop.check("site_app", "echo rows > /d/db.json; echo new > /d/upload")
+
+    (data / "page").write_text("two")
+    (data / "old").unlink()
+    laptop.run(tmp_path, "stack", "deploy")
+    laptop.check("site_web", "cd /d; grep rows db.json; grep new upload; grep two page; ! ls old")
+
+    (data / "db.json").write_text("stale")
+    refusal = laptop.run(tmp_path, "stack", "deploy", status=1)
+    keep = re.findall("service's version, run `hivewire (.*?)`", refusal)[0]
+    laptop.run(tmp_path, *keep.split())
+    assert (data / "db.json").read_text() == "rows\n"
+    laptop.run(tmp_path, "stack", "deploy")
+    laptop.check("site_app", "grep rows /d/db.json")
+    laptop.remove("site")
 
 
 def test_container_sees_its_files_and_variables_as_under_compose(

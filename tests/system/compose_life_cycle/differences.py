@@ -145,9 +145,9 @@ DELIBERATE: Mapping[str, Sequence[Rule]] = {
         Rule("up", "writable /run", NONE, "yes", _has_tmpfs_as_other_user),
         Rule("up", "writable /cache", NONE, "yes", _has_tmpfs_as_other_user),
     ],
-    "Writing to a shipped file, secret or config": [
+    "Writing to a single shipped file, secret or config": [
         Rule("up", f"writable {path}", "yes", NONE, service="files/app")
-        for path in ("/conf/main", "/inline", "/run/secrets/variable")
+        for path in ("/inline", "/run/secrets/variable")
     ],
     "New files in `/run/secrets`": [Rule("up", "writable /run/secrets", "yes", NONE)],
     "A shipped file that everyone can read": [
@@ -157,7 +157,6 @@ DELIBERATE: Mapping[str, Sequence[Rule]] = {
     "A missing relative source": [
         Rule("up", "file /cache", "0:0 755 directory", "1000:1000 750 directory", service="files/*")
     ],
-    "The missing sources `./a` and `./a/b`": [Rule("up", "shares files", "yes", "no")],
     "A writable mount of an empty file": [Rule("up", "succeeds", "yes", "no", service="state")],
     "A missing absolute source": [Rule("up", "succeeds", "yes", "no", service="source")],
 }

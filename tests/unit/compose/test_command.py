@@ -80,13 +80,12 @@ async def test_deploy_prints_and_applies_changes(shell: Shell, here: Path) -> No
 
     (here / "compose.yaml").write_text(SECOND)
     changed = await shell.run("stack", "deploy", "--detach", "--prune")
-    assert changed.splitlines()[:8] == [
+    assert changed.splitlines()[:7] == [
         "- remove    service myshop_old",
         "  unchanged network myshop_front",
         "~ update    service myshop_web",
         "      Mode.Replicated.Replicas: 2 -> 3",
-        "      Args: - 1",
-        "      Args: + 2",
+        "      Args: changed",
         "+ create    service myshop_new",
         "Submitted release 2 of myshop",
     ]
@@ -201,8 +200,7 @@ services:
         f"~ update    {kind}  x_key",
         "      also updates service guest",
         "~ update    service x_web",
-        "      Args: - 1",
-        "      Args: + 2",
+        "      Args: changed",
         f"      {kind} x_key: new content",
         "~ update    service x_worker",
         f"      {kind} x_key: new content",

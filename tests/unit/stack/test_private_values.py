@@ -11,6 +11,8 @@ import pytest
 from cluster.runtime.shim.rootfs import StartError, find_command
 from tests.unit.cli.conftest import Shell
 
+BOUND = "volume-opt=type=none,volume-opt=device=/a"
+
 
 @pytest.fixture(autouse=True)
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,6 +88,7 @@ async def test_invalid_file_is_not_quoted(shell: Shell, keys: dict[str, object])
     ("option", "code"),
     [
         ("--env==CANARY", 1),
+        (f'--mount=dst=/a,{BOUND},"volume-opt=o=bind,pass=CANARY"', 1),
         ("--entrypoint=serve 'CANARY", 2),
         ("--mount=target=/a,volume-opt=o=password=CANARY,addr=nas", 2),
     ],
@@ -93,6 +96,14 @@ async def test_invalid_file_is_not_quoted(shell: Shell, keys: dict[str, object])
 async def test_invalid_option_is_not_quoted(shell: Shell, option: str, code: int) -> None:
     command = ("service", "create", "--detach", option, "host", "true")
     assert "CANARY" not in await shell.run(*command, code=code)
+
+
+async def test_unset_variable_within_a_password_is_not_named(shell: Shell) -> None:
+    write_project("x", environment={"KEY": "pa$CANARY", "HOST": "$MISSING"})
+    output = await shell.run("stack", "deploy", "--dry-run", "s")
+    assert "environment.KEY: a variable within a word is not set" in output
+    assert "variable MISSING is not set" in output
+    assert "CANARY" not in output
 
 
 @pytest.mark.parametrize("command", ["psql -pCANARY", "/bin/psql -pCANARY", "KEY=CANARY"])

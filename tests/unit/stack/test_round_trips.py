@@ -66,8 +66,8 @@ async def test_deployment_needs_one_request_per_changed_service(
 
     assert await count_round_trips() == 13 + SERVICES
     services["s0"]["command"] = "new"
-    assert await count_round_trips() == 14 + 1
-    assert await count_round_trips() == 14
+    assert await count_round_trips() == 12 + 1
+    assert await count_round_trips() == 12
 
 
 async def test_deployment_connects_while_it_imports(

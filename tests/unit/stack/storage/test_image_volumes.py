@@ -18,7 +18,7 @@ from cluster.images.store import ImageStore
 from cluster.model.ids import NodeId
 from cluster.model.node import Role
 from cluster.model.stack.image_volumes import SERVICE_LABEL, SLOT_LABEL, TARGET_LABEL
-from cluster.model.volume import VolumeBinding
+from cluster.model.volume import RESTORED, VolumeBinding
 from cluster.stack.storage.volume_survey import plain_paths
 from cluster.state.changes import PutNode, PutVolumeBinding
 from cluster.volumes.catalog import VolumeRequest
@@ -60,14 +60,15 @@ async def deploy(client: Client, *options: str, code: int = 0, **keys: object) -
 
 async def test_volume_stays_until_the_file_mounts_something_else(client: Client) -> None:
     output = await deploy(client)
-    assert f"{VOLUME}.1, so the service is bound to its node" in output
+    assert f"{VOLUME}.1, so each replica stays on its node" in output
+    assert "hivewire.node-bound: 'false'" in output
     assert await client.mounts("db") == KEPT
     assert "update" not in await deploy(client, "--dry-run")
     for image, resolve in (("nginx", "always"), ("missing/image", "never")):
         await deploy(client, f"--resolve-image={resolve}", image=image, deploy={"replicas": 1})
         assert await client.mounts("db") == KEPT
     assert "cannot find its data" in await deploy(client, deploy={"mode": "global"}, code=1)
-    tmpfs = json.loads(re.findall("`tmpfs: (.*)`", output)[0])
+    tmpfs = json.loads(re.findall("`tmpfs: (.*?)`", output)[0])
     await client.bind("db", "/data")
     refusal = await deploy(client, tmpfs=tmpfs, code=1)
     for command in printed_commands(refusal, "To give up the data"):
@@ -99,25 +100,35 @@ async def test_volume_on_a_silent_node_is_not_left_out(client: Client) -> None:
     await deploy(client, "--resolve-image=never")
 
 
-async def test_silent_node_is_named_if_it_may_have_a_retained_volume(client: Client) -> None:
-    await client.shell.backend.commit([PutNode(SILENT)])
-    assert "w1" not in await deploy(client, "--dry-run", image="nginx")
-    assert "warning: node w1 does not respond" in await deploy(client, "--quiet")
+@pytest.mark.parametrize(
+    "keys", [{}, {"image": "nginx", "volumes": ["/srv/db:/data"]}], ids=["image", "host-path"]
+)
+async def test_plan_names_the_label_that_lets_a_replica_fail_over(
+    client: Client, keys: dict[str, Any]
+) -> None:
+    output = await deploy(client, "--dry-run", deploy={"replicas": 1}, **keys)
+    (label,) = re.findall("without failover.* add `(.*): 'false'` to deploy.labels", output)
+    unbound = {"labels": {label: "false"}}
+    assert "failover" not in await deploy(client, "--dry-run", deploy=unbound, **keys)
 
 
-async def test_service_with_deploy_gets_a_warning_with_the_line_to_add(client: Client) -> None:
-    output = await deploy(client, "--quiet", deploy={"replicas": 1})
-    assert "warning: /data (s_db) loses its data" in output
-    assert not await client.mounts("db")
-    line = json.loads(re.findall("`volumes: (.*?)`", output)[0])
-    assert "warning" not in await deploy(client, deploy={"replicas": 1}, volumes=line)
-    assert await client.mounts("db") == {"/data": "volume s_db-data"}
-
-
-async def test_failed_lookup_gets_a_warning_and_listed_volumes_are_kept(client: Client) -> None:
-    output = await deploy(client, "--resolve-image=never", volumes=["/data"])
-    assert "warning: failed to look up the volumes" in output
+async def test_listed_volume_gets_a_name_without_a_lookup(client: Client) -> None:
+    await deploy(client, "--resolve-image=never", volumes=["/data"])
     assert await client.mounts("db") == KEPT
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_anonymous_volume_is_not_replaced_by_a_generated_one(
+    client: Client, *, is_removed: bool
+) -> None:
+    await deploy(client, "--resolve-image=never")
+    if is_removed:
+        (node,) = client.shell.backend.snapshot().nodes
+        binding = VolumeBinding("a" * 64, "s_db", 1, node, "n1", target="/data")
+        await client.shell.backend.commit([PutVolumeBinding(binding)])
+        await client.shell.run("stack", "rm", "s")
+    assert "/data (s_db) is an anonymous volume" in await deploy(client)
+    assert not await client.mounts("db")
 
 
 async def test_volumes_of_an_uploaded_image_are_read_on_the_manager(client: Client) -> None:
@@ -130,21 +141,15 @@ async def test_volumes_of_an_uploaded_image_are_read_on_the_manager(client: Clie
 async def test_completed_service_gets_its_volume_only_with_another_change(client: Client) -> None:
     await deploy(client, "--resolve-image=never", restart="on-failure")
     await end(client.shell, "s_db")
+    (node,) = client.shell.backend.snapshot().nodes
+    restored = VolumeBinding(f"{VOLUME}.1", RESTORED, 1, node, "n1")
+    await client.shell.backend.commit([PutVolumeBinding(restored)])
     before = specs(client.shell)
     assert "warning" not in await deploy(client, restart="on-failure")
     assert specs(client.shell) == before
     assert "runs again" in await deploy(client, "--dry-run", command="new", restart="on-failure")
     await deploy(client, command="new", restart="on-failure")
     assert await client.mounts("db") == KEPT
-
-
-async def test_retained_volume_of_a_completed_service_blocks_only_a_new_run(client: Client) -> None:
-    await deploy(client, "--resolve-image=never", restart="on-failure")
-    await end(client.shell, "s_db")
-    await client.shell.backend.volumes.create("a" * 64, LABELS, {})
-    await deploy(client, restart="on-failure")
-    assert not running(client.shell, "s_db")
-    assert "which this deployment would hide" in await deploy(client, restart="always", code=1)
 
 
 async def test_retained_volume_can_be_removed_once_its_task_has_ended(client: Client) -> None:
@@ -246,62 +251,12 @@ async def test_server_that_has_exited_with_status_0_follows_its_tag_to_the_fix(
     assert running_digests(client) == [fixed]
 
 
-async def test_deployment_is_refused_while_a_retained_volume_exists(client: Client) -> None:
-    await client.shell.backend.volumes.create("a" * 64, LABELS, {})
-    assert "which this deployment would hide" in await deploy(client, code=1)
-    assert not client.shell.backend.snapshot().services
-
-
-@pytest.mark.parametrize("mount", ["./redis:/data", "./redis/README.md:/data/cookie"])
-async def test_writable_mount_in_an_image_volume_is_not_shipped(client: Client, mount: str) -> None:
-    client.write({"redis/README.md": b"text"})
+async def test_writable_file_in_an_image_volume_is_not_shipped(client: Client) -> None:
+    client.write({"cookie": b"text"})
+    mount = "./cookie:/data/cookie"
     assert "the image stores data in /data" in await deploy(client, volumes=[mount], code=1)
     await deploy(client, volumes=[f"{mount}:ro"])
     assert await client.files("db")
-
-
-async def test_source_in_the_build_context_is_shipped_with_binary_files(client: Client) -> None:
-    client.write({"web/favicon.ico": b"\0"})
-    await deploy(client, "--no-build", build="./web", volumes=["./web:/app"])
-    assert list(await client.files("db")) == ["/app/favicon.ico"]
-
-
-async def test_files_added_later_are_shipped_after_the_printed_steps(client: Client) -> None:
-    await client.deploy(db="./dags:/dags")
-    await client.bind("db", "/dags")
-    volume = (await client.mounts("db"))["/dags"].split()[1]
-    client.write({"dags/a.py": b"pass"})
-    assert "deploy once without this mount" in await client.deploy(db="./dags:/dags")
-    await client.shell.run("service", "scale", "--detach", "s_db=0")
-    await client.shell.run("volume", "release", "--force", volume)
-    await client.deploy(db="")
-    await client.deploy(db="./dags:/dags:ro")
-    assert list(await client.files("db")) == ["/dags/a.py"]
-
-
-async def test_copy_never_replaces_a_volume_that_has_data(client: Client) -> None:
-    backend = client.shell.backend
-    (node,) = backend.snapshot().nodes
-    await backend.volumes.create("a" * 64, LABELS, {})
-    await backend.commit([PutVolumeBinding(VolumeBinding(f"{VOLUME}.1", "s_db", 1, node, "n1"))])
-    commands = printed_commands(await deploy(client, code=1), "To keep it")
-    assert [it.split()[-1] for it in commands if "restore" in it] == [
-        f"{VOLUME}.1-from-aaaaaaaaaaaa"
-    ]
-
-
-@pytest.mark.parametrize(
-    ("mount", "replicas", "destination"),
-    [("db-data:/data", 1, "s_db-data"), ("db-data:/data", 2, ".tar"), ("/srv/db:/data", 1, ".tar")],
-)
-async def test_new_storage_does_not_hide_an_anonymous_volume(
-    client: Client, mount: str, replicas: int, destination: str
-) -> None:
-    await deploy(client, deploy={"replicas": 1})
-    await client.shell.backend.volumes.create("a" * 64, LABELS, {})
-    refusal = await deploy(client, deploy={"replicas": replicas}, volumes=[mount], code=1)
-    (copy,) = (it for it in printed_commands(refusal, "To keep it") if "export" in it)
-    assert copy.endswith(destination)
 
 
 async def deploy_services(client: Client, code: int = 0, **services: object) -> str:

@@ -96,7 +96,7 @@ async def test_volume_is_kept_when_the_source_gets_content(
         await client.shell.run("stack", "rm", "s")
     client.move("server", is_on_node=True)
     client.write(DATABASE)
-    assert "the local files are not used" in await client.deploy(db="./pg:/pg")
+    assert "not shipped: base/1 may belong to a database" in await client.deploy(db="./pg:/pg")
     assert await client.mounts("db") == before
 
 
@@ -139,12 +139,33 @@ async def test_new_volume_inside_of_a_deployed_mount_is_rejected(client: Client)
     assert "would hide the files of s_named at /data/uploads" in output
 
 
-async def test_services_share_a_source_and_nested_sources_get_a_note(client: Client) -> None:
-    output = await client.deploy(web="./a:/in:ro", app="./a/:/out ./a/b:/b ./a-b:/c")
-    app = await client.mounts("app")
-    assert await client.mounts("web") == {"/in": app["/out"]}
+async def test_services_share_a_source_and_the_sources_inside_of_it(client: Client) -> None:
+    services = {"web": "./a:/in:ro", "app": "./a/:/out ./a-b:/c", "db": "./a/b:/b"}
+    await client.deploy(code=0, **services)
+    app, inner = await client.mounts("app"), (await client.mounts("db"))["/b"]
+    assert await client.mounts("web") == {"/in": app["/out"], "/in/b": inner}
+    assert all(it["ReadOnly"] for it in (await client.task("web"))["ContainerSpec"]["Mounts"])
+    assert app["/out/b"] == inner
     assert len(set(app.values())) == 3
-    assert "./a does not contain ./a/b" in output
+    assert not re.search("^[+~]", await client.deploy(code=0, **services), re.MULTILINE)
+
+    for target in app:
+        await client.bind("app", target)
+    await client.shell.run("stack", "rm", "s")
+    await client.deploy(code=0, **services)
+    assert await client.mounts("app") == app
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_source_inside_of_a_deployed_one_hides_none_of_its_files(
+    client: Client, *, is_removed: bool
+) -> None:
+    await client.deploy(app="./a:/out")
+    await client.bind("app", "/out")
+    if is_removed:
+        await client.shell.run("stack", "rm", "s")
+    assert "/out/b (s_app) is not ./a/b" in await client.deploy(app="./a:/out", db="./a/b:/b")
+    assert list(await client.mounts("app")) == ["/out"]
 
 
 async def test_directory_is_shipped_without_covering_other_mounts(client: Client) -> None:
@@ -153,8 +174,8 @@ async def test_directory_is_shipped_without_covering_other_mounts(client: Client
     (client.root / "c/bin/run").chmod(0o755)
     (client.root / "c/empty").mkdir()
     (client.root / "c/link").symlink_to("a")
-    output = await client.deploy(web="./c:/c named:/c/data ./other:/c/o:ro")
-    assert re.findall(r"note: (\S+) .* shipped read-only", output) == ["./c"]
+    output = await client.deploy(web="./c:/c:ro named:/c/data ./other:/c/o")
+    assert re.findall(r"note: (\S+) .* shipped read-only", output) == ["./other"]
     assert await client.mounts("web") == {
         "/c/data": "volume s_named",
         "/c": "tmpfs",
@@ -193,7 +214,7 @@ async def test_other_sources_are_rejected_before_any_change(client: Client) -> N
     (client.root / "away").symlink_to("/missing/disk")
     os.mkfifo(client.root / "pipes/pipe")
     causes = {
-        "./pg:/pg": "base/1 is not a text file",
+        "./pg:/pg": "base/1 may belong to a database",
         "./gone:/gone:ro": "it does not exist",
         "./app.conf:/etc/app.conf": "it seems to be a file",
         "./links:/links:ro": "leaves the directory",
@@ -333,8 +354,8 @@ async def test_home_of_another_user_is_rejected(client: Client) -> None:
     assert "expected an absolute path" in await client.deploy(db="~ada/data:/data", code=1)
 
 
-@pytest.mark.parametrize("source", ["./acme/acme.json", "./acme"])
-async def test_empty_writable_file_is_taken_for_state(client: Client, source: str) -> None:
+async def test_empty_writable_file_is_taken_for_state(client: Client) -> None:
     client.write({"acme/acme.json": b""})
-    assert "a named volume" in await client.deploy(web=f"{source}:/acme", code=1)
-    await client.deploy(web=f"{source}:/acme:ro")
+    assert "mount its directory" in await client.deploy(web="./acme/acme.json:/acme", code=1)
+    await client.deploy(web="./acme/acme.json:/acme:ro", other="./acme:/acme")
+    assert (await client.mounts("other"))["/acme"].startswith("volume s_acme-")

@@ -1,0 +1,126 @@
+"""Rejects a change to a shipped file whose copy the service has changed too.
+
+The node would keep the service's version (`cluster.volumes.shipped_copies`), so the deployment
+would not have its effect. Only the user can say which version is right.
+"""
+
+from __future__ import annotations
+
+import tarfile
+from base64 import b64decode
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from posixpath import normpath
+from shlex import quote
+
+from cluster.client.api import Client, segment
+from cluster.client.errors import CliError
+from cluster.client.json_object import JsonObject
+from cluster.client.specs import CONTAINER
+from cluster.compose.fields import MOUNTS, SOURCE_LABEL
+from cluster.compose.stack import Stack
+from cluster.compose.tree import Problems
+from cluster.model.container import Mount, MountKind
+from cluster.model.secret_config import CONFIG_BYTES_MAX
+from cluster.model.stack.shipped_directories import shipped_place
+from cluster.stack.images.resolver import NODE_TIMEOUT_S
+from cluster.stack.observations import Observations
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """A file that a deployment would write into the volume of a running task."""
+
+    service: str
+    task: JsonObject
+    path: str
+    """Its path in the task."""
+    source: str
+    """Its path in the project."""
+    versions: tuple[bytes, bytes]
+    """The deployed and the new content. The former is empty for a new file."""
+
+
+def check_copies(daemon: Client, stack: Stack, observed: Observations) -> None:
+    """Read the copy of each shipped file that a deployment changes.
+
+    Raises:
+        ComposeError: If a copy has neither the deployed nor the new content.
+    """
+    configs = [*(it.at("Spec") for it in observed.configs), *map(JsonObject, stack.configs)]
+    by_name = {it.text("Name"): it for it in configs}
+    changes: list[_Change] = []
+    for spec in map(JsonObject, stack.services):
+        if service := observed.services.get(spec.text("Name")):
+            changes += _changes(spec, service, observed.tasks, by_name)
+    copies = daemon.read_each(lambda change: _read_copy(daemon, change), changes)
+    problems = Problems()
+    for change, copy in zip(changes, copies, strict=True):
+        if copy is not None and copy not in change.versions:
+            ours, theirs = quote(change.source), quote(f"{change.task.text('ID')}:{change.path}")
+            message = (
+                f"{change.service} has changed {change.path}, and {change.source} has changed too. "
+                f"To keep the service's version, run `hivewire cp {theirs} {ours}`. To replace it, "
+                f"run `hivewire cp {ours} {theirs}`. Then deploy again"
+            )
+            problems.add(stack.definitions["service"][change.service].problem(message))
+    problems.check()
+
+
+def _changes(
+    spec: JsonObject,
+    service: JsonObject,
+    tasks: Sequence[JsonObject],
+    configs: Mapping[str, JsonObject],
+) -> Iterator[_Change]:
+    mounted = {(it.source, it.target) for it in _mounts(service.at("Spec"))}
+    deployed = _config_names(service.at("Spec"))
+    for path, name in _config_names(spec).items():
+        place = shipped_place(path, _mounts(spec))
+        is_in_use = place and (place[0].source, place[0].target) in mounted
+        if not is_in_use or deployed.get(path) == name or name not in configs:
+            continue
+        old = configs.get(deployed.get(path, ""), JsonObject({}))
+        versions = (b64decode(old.text("Data")), b64decode(configs[name].text("Data")))
+        source = str(configs[name].fields("Labels").get(SOURCE_LABEL, name))
+        for task in _one_task_per_node(service, tasks):
+            yield _Change(spec.text("Name"), task, path, source, versions)
+
+
+def _mounts(spec: JsonObject) -> list[Mount]:
+    return [
+        Mount(
+            MountKind.VOLUME,
+            normpath(mount.text("Target")),
+            mount.text("Source"),
+            labels=tuple((k, str(v)) for k, v in mount.fields("VolumeOptions.Labels").items()),
+        )
+        for mount in spec.items(MOUNTS)
+    ]
+
+
+def _config_names(spec: JsonObject) -> dict[str, str]:
+    references = spec.items(f"{CONTAINER}.Configs")
+    return {it.text("File.Name"): it.text("ConfigName") for it in references}
+
+
+def _one_task_per_node(service: JsonObject, tasks: Sequence[JsonObject]) -> Iterable[JsonObject]:
+    own = (it for it in tasks if it.text("ServiceID") == service.text("ID"))
+    return {it.text("NodeID"): it for it in own if it.text("Status.State") == "running"}.values()
+
+
+def _read_copy(daemon: Client, change: _Change) -> bytes | None:
+    """Return the start of a file in a task, or None if it has none or its node does not respond."""
+    container = segment(change.task.text("Status.ContainerStatus.ContainerID"))
+    try:
+        with (
+            daemon.with_timeout(NODE_TIMEOUT_S).stream(
+                f"/containers/{container}/archive", {"path": change.path}
+            ) as response,
+            tarfile.open(fileobj=response, mode="r|") as archive,
+        ):
+            member = archive.next()
+            file = archive.extractfile(member) if member and member.isfile() else None
+            return file.read(CONFIG_BYTES_MAX) if file else None
+    except (CliError, OSError, tarfile.TarError):
+        return None
