@@ -216,9 +216,7 @@ def _object_keys(node: YamlNode, section: str, prefix: str) -> Iterator[_Note]:
 
 
 def _pull_policy(service: YamlNode) -> Iterator[_Note]:
-    if service.at("pull_policy").text() == "never":
-        yield "pull_policy", "acts like `missing`: a node pulls an image when it does not have it"
-    elif service.has("pull_policy") and pull_policy(service) is None:
+    if service.has("pull_policy") and pull_policy(service) is None:
         yield "pull_policy", "is ignored: only `always` and `missing` decide when an image changes"
 
 

@@ -16,6 +16,7 @@ from cluster.client.specs import parent_of
 from cluster.compose.dependencies import awaited_jobs
 from cluster.compose.fields import Json
 from cluster.compose.plan import StackAction, StackChange, differences
+from cluster.model.container import is_container_image
 from cluster.model.label_names import DEVICES_LABEL
 from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.model.syntax.text import short_image
@@ -50,6 +51,10 @@ _KEEPS_OTHER = (
     "`pull_policy` keeps {running}, which it got outside of this file, instead of {tag}. Correct "
     "`image` or, to replace it, run `hivewire service update --image {tag} {service}`"
 )
+_NEVER_PULLED = (
+    "`pull_policy: never` forbids to pull {0}, which is no loaded image. Load it with `hivewire "
+    "image load --tag {0}` or, to pull it, write `pull_policy: missing`"
+)
 _KEEP_IMAGES = "To deploy with the images that run now, pass `--resolve-image changed`."
 _SKIP_LOOKUPS = (
     "To deploy without lookups, pass `--resolve-image never`. Unchanged tags then keep their "
@@ -83,6 +88,7 @@ class ServicePlanner:
     ) -> None:
         stack = decision.stack
         self._daemon = daemon
+        self._definitions = stack.definitions["service"]
         self._images = decision.images
         self._existing = observed.services
         self._completions = observed.completions
@@ -125,6 +131,8 @@ class ServicePlanner:
         name = draft.change.name
         if result.flag("StopsParent"):
             self._check_interruptible(name)
+        if result.get("IsImageLocal") is False:
+            self._check_pullable(name)
         if name not in self._existing:
             return draft
         lines: list[str] = []
@@ -217,6 +225,14 @@ class ServicePlanner:
             running = short_image(choice.reference)
             warning = _KEEPS_OTHER.format(running=running, tag=tag, service=name)
             self._report.warnings.append((name, warning))
+
+    def _check_pullable(self, name: str) -> None:
+        """Reject a service that would start to run a registry's image, if its file forbids that."""
+        request = self._images[name].request
+        is_forbidden = self._definitions[request.owner].at("pull_policy").text() == "never"
+        is_new = request.deployed is None and not request.is_built
+        if is_forbidden and is_new and is_container_image(request.image):
+            self._report.reject("service", request.owner, _NEVER_PULLED.format(request.image))
 
     def _check_lookups(self) -> None:
         """Reject the services whose tags may have moved, and name one remedy for all of them."""

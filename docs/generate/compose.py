@@ -207,7 +207,7 @@ _NOTES: Mapping[str, str] = {
     "services.*.ports.protocol": "`tcp` or `udp`.",
     "services.*.pull_policy": (
         "`always` follows a [moved tag](#moved-tags). `missing`, `if_not_present` and `never` keep "
-        "the image. Other values are ignored."
+        "the image. With `never`, a new image must be loaded or built. Other values are ignored."
     ),
     "services.*.read_only": _IMAGES_ONLY,
     "services.*.restart": (

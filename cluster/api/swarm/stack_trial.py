@@ -74,7 +74,8 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     accepted service, it has the fields of a dry run: the `Spec` that would be stored, `Warnings`,
     `StopsParent` and `LoosensAccess`. It also has the `Nodes` that its tasks may get, the
     `BindSources` that they need, and why a task would be `Unplaced`, with its `Reason`. It
-    `HasOtherLogin` if its stored credentials are not those of the step.
+    `HasOtherLogin` if its stored credentials are not those of the step, and `IsImageLocal` if its
+    image was loaded or built.
     """
     body = Fields(await read_body_untrusted(request.clone(client_max_size=TRIAL_BYTES_MAX)))
     images = await read_local_names(backend.images)
@@ -181,6 +182,7 @@ async def _try_service(
     spec = change.service.spec
     view = spec_view(spec)
     result: Json = {"Spec": view, **consent_fields(spec, snapshot)}
+    result["IsImageLocal"] = spec.task.is_image_local
     result["HasOtherLogin"] = service is not None and auth not in (
         "",
         service.spec.task.registry_auth,

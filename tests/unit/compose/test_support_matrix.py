@@ -103,12 +103,12 @@ def test_supported_key_has_an_effect(path: str) -> None:
     assert objects != expected
 
 
-@pytest.mark.parametrize("policy", ["always", "missing", "if_not_present"])
+@pytest.mark.parametrize("policy", ["always", "missing", "if_not_present", "never"])
 def test_pull_policy_with_an_effect_produces_no_note(policy: str) -> None:
     assert deploy(with_key("services.*.pull_policy", policy))[1] == []
 
 
-@pytest.mark.parametrize("policy", ["never", "daily", "build"])
+@pytest.mark.parametrize("policy", ["daily", "build"])
 def test_other_pull_policy_produces_a_note(policy: str) -> None:
     (note,) = deploy(with_key("services.*.pull_policy", policy))[1]
     assert note.startswith("pull_policy")

@@ -194,12 +194,21 @@ async def test_other_replicas_follow_their_tags(shop: Shop, keys: dict[str, obje
 
 @pytest.mark.parametrize("policy", ["missing", "if_not_present", "never"])
 async def test_kept_image_needs_neither_data_nor_a_registry(shop: Shop, policy: str) -> None:
-    shop.services = {"web": {"image": IMAGE, "pull_policy": policy}}
+    shop.services = {"web": {"image": IMAGE}}
     await shop.deploy()
+    shop.services = {"web": {"image": IMAGE, "pull_policy": policy}}
     shop.version = "2"
     assert "unchanged service" in await shop.deploy()
     shop.failure = FAILURES[0]
     assert "unchanged service" in await shop.deploy()
+
+
+async def test_policy_never_accepts_only_a_loaded_image(shop: Shop) -> None:
+    shop.services = {"web": {"image": "own:1", "pull_policy": "never"}}
+    assert "forbids to pull own:1" in await shop.refusal()
+    await upload(shop.shell)
+    await shop.deploy()
+    assert shop.image() == f"own:1@{DIGEST}"
 
 
 async def test_image_without_a_digest_is_not_pinned_to_a_tag_that_may_have_moved(
