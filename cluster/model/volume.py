@@ -23,7 +23,7 @@ from cluster.model.ids import NodeId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, ServiceSettings
 from cluster.model.protocol_level import Since
-from cluster.model.service import ServiceMode, TaskSpec
+from cluster.model.service import ServiceMode, ServiceSpec, TaskSpec
 from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.task import KEPT_HOSTNAMES, Task, is_standalone
 from cluster.model.task_data import FOUND_DATA, TaskData
@@ -199,6 +199,20 @@ def has_own_data(task: Task | TaskSpec, settings: ServiceSettings) -> bool:
     Unless its service is global, such a replica `keeps_identity`.
     """
     return is_node_bound(task, settings) and not settings.shares_volumes
+
+
+def keeps_image(spec: ServiceSpec, *, is_bound: bool) -> bool:
+    """Return whether a service's replicas have data of their own, which a new version may convert.
+
+    Args:
+        spec: The service's spec.
+        is_bound: Whether a volume is bound to the service's name. The spec does not show all of
+            them, such as that of an image's `VOLUME`.
+    """
+    settings = spec.settings
+    if spec.mode.is_global or settings.shares_volumes or settings.node_bound is False:
+        return False
+    return is_bound or has_own_data(spec.task, settings)
 
 
 def keeps_identity(task: Task, settings: ServiceSettings) -> bool:

@@ -20,8 +20,8 @@ from cluster.model.errors import FailedPreconditionError
 from cluster.model.label_names import IMAGE_LABEL, PULL_POLICY_LABEL, STACK_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.service import Service
-from cluster.model.stack.kept_image import keeps_image
 from cluster.model.syntax.text import short_image
+from cluster.model.volume import keeps_image
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import bindings_of
 

@@ -29,8 +29,8 @@ from cluster.images.reference import parse_reference
 from cluster.model.errors import ClusterError
 from cluster.model.label_names import IMAGE_LABEL, SCHEDULE_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
-from cluster.model.stack.kept_image import keeps_image
 from cluster.model.stack.purpose import Purpose
+from cluster.model.volume import keeps_image
 from cluster.stack.images.selection import (
     BuiltImages,
     ImageRequest,
