@@ -60,7 +60,8 @@ async def host_data(storage: StorageGuard, source: str, path: Path) -> TaskData:
     location = await storage.locate(path)
     if is_on_network(location):
         return TaskData(is_on_network=True)
-    if any(is_in(location.path, it) for it in SYSTEM_DIRECTORIES):
+    # The root directory gives a tool a view of its host, including the system directories.
+    if location.path == "/" or any(is_in(location.path, it) for it in SYSTEM_DIRECTORIES):
         return NO_DATA
     is_directory = await storage.call(location.path, os.path.isdir, location.path)
     return TaskData(directories=(source,)) if is_directory else NO_DATA

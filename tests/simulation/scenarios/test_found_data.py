@@ -147,7 +147,8 @@ def test_host_directory_keeps_its_replica_through_a_drain(world: World) -> None:
 @simulated
 def test_mounted_file_and_system_directory_do_not_bind(world: World) -> None:
     (path := world.root / "app.conf").write_text("")
-    db = Database(world, f"{host_mount(path)} --mount type=bind,src=/sys,dst=/s", image="nginx")
+    system = "--mount type=bind,src=/sys,dst=/s --mount type=bind,src=/,dst=/host"
+    db = Database(world, f"{host_mount(path)} {system}", image="nginx")
     db.m1.hivewire("node update --availability drain w1")
     wait_until("db has moved", lambda: db.nodes() == ["m1"])
 

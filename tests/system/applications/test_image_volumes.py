@@ -5,6 +5,7 @@ The client connects over TLS, and no node can see its files.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import sys
@@ -157,13 +158,10 @@ def test_data_survives_a_kill_an_update_and_a_reboot(tmp_path: Path) -> None:
 
 
 @pytest.mark.remedy("anonymous-volume")
-def test_anonymous_volumes_survive_two_upgrades(tmp_path: Path) -> None:
+def test_anonymous_volumes_survive_an_upgrade_from_the_oldest_release(tmp_path: Path) -> None:
     old = previous_release.unpack(tmp_path / "old", previous_release.OLDEST_RELEASE)
-    previous = previous_release.unpack(tmp_path / "previous")
     with running_shop(tmp_path, PYTHONPATH=str(old)) as shop:
         assert shop.shell("hivewire node ls").count(previous_release.OLDEST_RELEASE) == 2
-        override = shop.directory / "compose.override.yaml"
-        override.write_text("services: {scratch: {image: redis}}")
         with shop.lab.scheduling_only_on("w1"):  # that release has no patience for a slow start
             replace(shop, client_code=old).shell("INTERVAL=30s hivewire stack deploy")
         replace(shop, client_code=old).write()
@@ -171,23 +169,26 @@ def test_anonymous_volumes_survive_two_upgrades(tmp_path: Path) -> None:
         def reported() -> int:
             return shop.shell("hivewire doctor || true").count("anonymous-volume")
 
-        for environment in ({"PYTHONPATH": str(previous)}, {}):
-            for node in shop.lab.nodes:
-                node.stop_daemon()
-                node.environment = environment
-                node.start_daemon()
-                # Only this client talks to all three releases.
-                replace(shop, client_code=previous).assert_has_data()
-            wait_until("doctor names the volumes", lambda: reported() == 5)
-        # The data must also outlast its task, if that ends before the next deployment.
+        for node in shop.lab.nodes:
+            node.stop_daemon()
+            node.environment = {}
+        for node in shop.lab.nodes:
+            node.start_daemon()
+        shop.assert_has_data()
+        # The others are adopted. No task mounts an anonymous volume below a named one again.
+        wait_until("doctor names the volume of nested", lambda: reported() == 1)
         shop.lab["m1"].docker("swarm update --task-history-limit 0")
         shop.kill("cache")
         shop.lab["w1"].hivewire("volume prune --force")
 
         refusal = shop.shell("hivewire stack deploy", status=1)
-        for service in ACCESS:
-            shop.shell(remedies(refusal, "keep")[service])
-        shop.shell(remedies(refusal, "discard")["scratch"])
+        shop.shell(remedies(refusal, "keep")["nested"])
+        ((copy, path),) = re.findall(r"Then mount (\S+) at (\S+)\.", refusal)
+        override = {
+            "services": {"nested": {"volumes": [f"copy:{path}"]}},
+            "volumes": {"copy": {"name": copy, "external": True}},
+        }
+        (shop.directory / "compose.override.yaml").write_text(json.dumps(override))
         shop.shell("hivewire stack deploy")
         shop.assert_has_data()
         wait_until("doctor is content", lambda: not reported())
