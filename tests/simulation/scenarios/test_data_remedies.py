@@ -190,24 +190,26 @@ def test_start_first_replica_keeps_running_when_its_directory_becomes_writable(
 
 @simulated
 def test_host_path_with_the_old_project_name_is_kept_or_given_up(world: World) -> None:
+    """A mounted file has no binding, so the managers cannot protect it."""
     shop = Shop(world)
     shop.labels["hivewire.node-bound"] = "false"  # the managers protect a bound path
     for name in ("old", "shop"):
         (world.root / "srv" / name).mkdir(parents=True)
-    old = f"{world.root}/srv/old:/data"
-    new = f"{world.root}/srv/${{COMPOSE_PROJECT_NAME}}:/data"
+        (world.root / "srv" / name / "rows").touch()
+    old = f"{world.root}/srv/old/rows:/data"
+    new = f"{world.root}/srv/${{COMPOSE_PROJECT_NAME}}/rows:/data"
     shop.deploy(old)
-    rows = shop.path("/data") / "rows"
+    rows = shop.path("/data")
     rows.write_text("precious")
 
     refusal = shop.deploy(new, status=1)
     assert "To keep the data, write the old source" in refusal
     shop.deploy(old)
-    assert (shop.path("/data") / "rows").read_text() == "precious"
+    assert shop.path("/data").read_text() == "precious"
 
     Remedy(refusal).run(shop.m1, "service rm")
     shop.deploy(new)
-    assert not (shop.path("/data") / "rows").exists()
+    assert not shop.path("/data").read_text()
     assert rows.read_text() == "precious", "no file is deleted"
 
 

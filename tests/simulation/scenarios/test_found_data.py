@@ -86,6 +86,20 @@ def test_image_volume_survives_crash_update_drain_and_prune(world: World) -> Non
 
 
 @simulated
+def test_task_does_not_start_before_the_managers_know_its_data(world: World) -> None:
+    cluster = SimulatedCluster.form(world, managers=1, workers=1)
+    runtime = world.machines["w1"].runtime
+    with cluster.scheduling_only_on("w1"):
+        cluster["m1"].hivewire(f"service create --detach --name db {IMAGE_WITH_VOLUME}")
+        while not runtime.task_ids():
+            time.sleep(0.001)
+        cluster["w1"].disconnect()
+    time.sleep(FAILOVER_S)
+    assert not runtime.running()
+    assert cluster["m1"].wait_running("db", 1)[0].node == "m1"
+
+
+@simulated
 def test_anonymous_volume_moves_with_its_replica(world: World) -> None:
     db = Database(world, "--mount dst=/data", image="nginx")
     rows = db.rows()
@@ -102,9 +116,9 @@ def test_new_mount_does_not_hide_an_image_volume(world: World) -> None:
     db = Database(world)
     db.rows().write_text("precious")
     change = "service update --replicas 1 --mount-add src=named,dst=/data db"
-    for command in printed_commands(db.m1.hivewire(change, status=1), "To copy the data"):
-        assert command.startswith(("service scale db=0", "volume export"))
-    db.m1.hivewire("service scale db=0")
+    stop, copy = printed_commands(db.m1.hivewire(change, status=1), "To copy the data")
+    assert copy.endswith(" named")
+    db.m1.hivewire(stop)
     assert "without its data" in db.m1.hivewire(change, status=1)
     db.m1.hivewire("service scale db=1")
     assert db.rows().read_text() == "precious"
