@@ -19,7 +19,7 @@ from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
 from cluster.control.standalone import containers as standalone
-from cluster.control.volumes import bindings, reports
+from cluster.control.volumes import bindings, given_up, reports, writers
 from cluster.control.volumes import moves as volume_moves
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
@@ -72,6 +72,8 @@ def decide_all(
         lambda state: allocator.decide(state, now, services, index, barrier),
         lambda state: assign.decide(state, now, barrier),
         lambda state: bindings.record_images(state, services),
+        writers.record_absences,
+        given_up.release_given_up,
         # Record an outage while the task that served last still exists.
         lambda state: outages.decide(state, now, services),
         # Trim the history of tasks that have ended.

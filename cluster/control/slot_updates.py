@@ -32,6 +32,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from random import Random
 
+from cluster.control.at_most_one import is_slot_in_use
 from cluster.control.clock import DeadlineClock
 from cluster.control.constraints import meets
 from cluster.control.moves import Moves
@@ -52,7 +53,7 @@ from cluster.control.slots import (
     to_leader_time,
     with_changes,
 )
-from cluster.control.stateful import is_misplaced_reader, is_slot_in_use
+from cluster.control.stateful import is_misplaced_reader
 from cluster.model.ids import Meta, NodeId
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks
 from cluster.model.service import (

@@ -1,16 +1,14 @@
-"""Keeps tasks on the nodes of their volumes, and keeps at-most-one tasks from overlapping (pure).
+"""Limits a task to the nodes on which it finds its data, and may write to it (pure).
 
-A *volume binding* records which node stores a replica's local volume. An *at-most-one* replica,
-such as a database, must never have two tasks running at the same time.
+A *volume binding* records which node stores a replica's local volume. The scheduler consults
+`StatefulPlacement` before it assigns any task, so these rules hold regardless of why the task was
+created:
 
-The scheduler consults `StatefulPlacement` before it assigns any task, so both rules hold regardless
-of why the task was created. `cluster.control.volumes.bindings` records the bindings.
+- A replica runs on the node of its binding, or of the copy that it inherits (`volumes.heirs`).
+- It does not become the undeclared second writer of a volume (`volumes.writers`).
+- It waits for its previous task, if two must not overlap (`at_most_one`).
 
-Invariants:
-- A binding is committed before, or together with, the assignment of the task to its node.
-- An at-most-one task is assigned only after all other tasks of the same replica have ended. This
-  includes the tasks of a removed service with the same name. The new task of a stop-first
-  replacement is assigned earlier, but `slot_updates` delays its start.
+Invariant: a binding is committed before, or together with, the assignment of the task to its node.
 """
 
 from __future__ import annotations
@@ -21,25 +19,24 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
-from typing import NamedTuple
 
-from cluster.control.derived_jobs import is_interrupted, rival_tasks
-from cluster.control.slots import is_live
+from cluster.control.at_most_one import Overlaps, Placed
+from cluster.control.constraints import meets
 from cluster.control.volumes.bindings import (
     bindings_for,
     last_scheduled,
     recorded_binding,
     unrecorded_bindings,
 )
-from cluster.model.container import Mount
-from cluster.model.faults import FaultKind
+from cluster.control.volumes.heirs import Inheritance, find_inheritance, orphans_of
+from cluster.control.volumes.writers import SHARING_ADVICE, Writers, program_of
+from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NodeId, ServiceId
-from cluster.model.labels import VOLUMES_MISSING_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL, VOLUMES_MISSING_LABEL, ServiceSettings
 from cluster.model.node import Availability, Node, NodeState, can_start_tasks, node_name
 from cluster.model.service import Service
-from cluster.model.task import Task, is_standalone, slot_name
+from cluster.model.task import Reason, Task, is_standalone, slot_name
 from cluster.model.volume import (
-    RESTORED,
     VolumeBinding,
     is_at_most_one,
     local_mounts,
@@ -51,9 +48,9 @@ from cluster.model.volume import (
 from cluster.state.changes import Change, PutVolumeBinding
 from cluster.state.kept_hostnames import HostnameChooser, keeps_hostname
 from cluster.state.snapshot import Snapshot
-from cluster.state.tasks import NO_TASKS, Group
+from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
-from cluster.state.volumes import bindings_of, may_be_running, service_settings
+from cluster.state.volumes import bindings_of, service_settings
 
 LOCATIONS_SHOWN_MAX = 4
 """Maximum number of volume locations that the status of a pending task lists."""
@@ -66,15 +63,8 @@ class Restriction:
     nodes: frozenset[NodeId]
     """The allowed nodes. Empty if the task must wait."""
     explanation: str
-    is_binding: bool = False
-    """Whether the task is limited because its volume is on one of these nodes."""
-
-
-class _Placed(NamedTuple):
-    """A task with its node, which the task lacks if it was assigned in the current pass."""
-
-    task: Task
-    node: NodeId
+    reason: Reason = Reason.NONE
+    """The code to report if none of these nodes fits, if a volume is the cause."""
 
 
 def takes_bound_tasks(node: Node) -> bool:
@@ -110,14 +100,6 @@ def volume_nodes(snapshot: Snapshot, task: Task) -> set[NodeId]:
     }
 
 
-def is_slot_in_use(snapshot: Snapshot, standby: Task) -> bool:
-    """Return whether an older task of the same replica as `standby` may still be running.
-
-    `standby` is a replacement task that is waiting to start.
-    """
-    return slot_name(standby) in snapshot.tasks.by_service[standby.service].derive(_slots_in_use)
-
-
 def follows_volumes(service: Service | None) -> bool:
     """Return whether a service must run on the node where another service stores a shared volume.
 
@@ -147,8 +129,9 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
     """
     if not mounts_of(task) or not follows_volumes(snapshot.services.get(task.service)):
         return False
-    for mount in local_mounts(task, service_settings(snapshot, task)):
-        if mount.is_read_only:
+    settings = service_settings(snapshot, task)
+    for mount in local_mounts(task, settings):
+        if mount.is_read_only and not _is_plain_host_path(mount, settings):
             holders = {it.node for it in bindings_of(snapshot, volume_name(task, mount))}
             if holders and task.node not in holders:
                 return True
@@ -158,9 +141,7 @@ def is_misplaced_reader(snapshot: Snapshot, task: Task) -> bool:
 class StatefulPlacement:
     """Limits where and when the scheduler may place tasks that have persistent data.
 
-    A replica with a local volume must run on the node that stores the volume. A replica that must
-    never run twice at once waits until its previous task has stopped. An instance lasts for one
-    scheduler run, and takes that run's earlier assignments into account.
+    An instance lasts for one scheduler pass, and takes that pass's assignments into account.
     """
 
     def __init__(self, snapshot: Snapshot) -> None:
@@ -169,9 +150,11 @@ class StatefulPlacement:
         """Bindings that are not in the snapshot yet, by volume name and slot name."""
         self._adopted: set[ServiceId] = set()
         """The services whose unrecorded bindings are in `_added`."""
-        self._assigned: dict[str, _Placed] = {}
+        self._assigned: dict[str, Placed] = {}
         """Assignments of this pass, by slot name."""
         self._hostnames = HostnameChooser(snapshot, self._added)
+        self._overlaps = Overlaps(snapshot, self._assigned)
+        self._writers = Writers(snapshot)
 
     def restriction(self, task: Task) -> Restriction | None:
         """Return the nodes to which a pending task is limited, or None if there is no limit."""
@@ -180,14 +163,29 @@ class StatefulPlacement:
             return bound
         if volume := self._moving_volume(task, bound):
             return Restriction(frozenset(), f"volume {volume} is being moved")
-        if task.node is not None:
-            return bound  # the task of a global service cannot choose another node
-        excluded = self._excluded(task, is_bound=bound is not None)
-        allowed = self._nodes if bound is None else bound.nodes
-        reasons = sorted({reason for node, reason in excluded.items() if node in allowed})
-        if not reasons:
+        if is_standalone(task):
+            return None  # it is checked when it starts
+        allowed = self._allowed(task, bound)
+        conflicts = self._writers.conflicts(task, self._added)
+        excluded = {**self._foreign_copies(task, bound), **conflicts, **self._stale_copies(task)}
+        relevant = self._matching(task, allowed.intersection(excluded))
+        if not relevant:
             return bound
-        return Restriction(allowed.difference(excluded), "; ".join(reasons[:LOCATIONS_SHOWN_MAX]))
+        reasons = sorted({excluded[node] for node in relevant})[:LOCATIONS_SHOWN_MAX]
+        nodes = allowed.difference(excluded)
+        if all(excluded[node] != conflicts.get(node) for node in relevant):
+            return Restriction(nodes, "; ".join(reasons))
+        return Restriction(nodes, f"{'; '.join(reasons)}: {SHARING_ADVICE}", Reason.SECOND_WRITER)
+
+    def _allowed(self, task: Task, restriction: Restriction | None) -> frozenset[NodeId]:
+        if restriction is not None:
+            return restriction.nodes
+        return self._nodes if task.node is None else frozenset({task.node})
+
+    def _matching(self, task: Task, nodes: Iterable[NodeId]) -> frozenset[NodeId]:
+        """Return those of some nodes that exist, and that meet a task's constraints."""
+        known = (self._snapshot.nodes[it] for it in nodes if it in self._nodes)
+        return frozenset(it.id for it in known if meets(it, task.spec.placement.constraints))
 
     def _moving_volume(self, task: Task, bound: Restriction | None) -> str | None:
         """Return a volume of the task that is being moved from or to a node where it may start.
@@ -207,23 +205,33 @@ class StatefulPlacement:
                 return volume
         return None
 
-    def _excluded(self, task: Task, *, is_bound: bool) -> dict[NodeId, str]:
-        """Return the nodes on which a task must not start, each with the reason."""
-        excluded = {
+    def _stale_copies(self, task: Task) -> dict[NodeId, str]:
+        """Return the nodes that have a stale copy of a replica's volume, each with the reason."""
+        volumes = mounted_volumes(task)
+        if task.node is not None:  # a global service has no other node, but must not begin to write
+            written = written_volumes(task, service_settings(self._snapshot, task))
+            volumes &= {it for it in written if slot_name(task) not in self._bindings(it)}
+        return {
             node: self._stale_reason(volume, node)
-            for volume in sorted(mounted_volumes(task))
+            for volume in sorted(volumes)
             for node in self._nodes.intersection(self._snapshot.stale_copies.get(volume, ()))
         }
-        # Avoiding the other replicas' nodes is normally only a `preference`.
-        must_avoid_siblings = (
-            bool(excluded)  # a stale copy must not push the task onto another replica's files
-            or task.spec.placement.replicas_max_per_node == 1  # a stopped replica counts too
-            or service_settings(self._snapshot, task).at_most_one is True
-        )
-        if must_avoid_siblings and not is_bound:
-            reason = "replicas of this service do not share a volume"
-            excluded |= dict.fromkeys(self._sibling_nodes(task), reason)
-        return excluded
+
+    def _foreign_copies(self, task: Task, bound: Restriction | None) -> dict[NodeId, str]:
+        """Return the nodes on which a new replica would find a copy that it does not inherit."""
+        settings = service_settings(self._snapshot, task)
+        service = self._snapshot.services.get(task.service)
+        if bound or task.node or service is None or service.spec.mode.is_job:
+            return {}
+        return {
+            orphan.node: (
+                f"volume {orphan.volume} on node {orphan.node_name} has the data of "
+                f"{orphan.owner}: to use it anyway, run `{_release_command(orphan)}`"
+            )
+            for mount in local_mounts(task, settings)
+            if not mount.is_read_only and not _is_plain_host_path(mount, settings)
+            for orphan in orphans_of(self._all_bindings(task, mount), self._replicas)
+        }
 
     def _stale_reason(self, volume: str, node: NodeId) -> str:
         name = node_name(self._snapshot.nodes[node])
@@ -235,33 +243,12 @@ class StatefulPlacement:
             f"`hivewire volume rm --node {node} {volume}`"
         )
 
-    def _sibling_nodes(self, task: Task) -> set[NodeId]:
-        """Return the nodes on which an at-most-one task would write to another replica's volume."""
-        settings = service_settings(self._snapshot, task)
-        if not is_at_most_one(task, settings):
-            return set()
-        replicas = self._replicas.get(task.service_name, 0)
-        nodes: set[NodeId] = set()
-        for volume in written_volumes(task, settings):
-            bindings = list(self._bindings(volume).values())
-            surplus_slot = self._surplus_slot(task.service_name, bindings)
-            for binding in bindings:
-                is_own_service = binding.service == task.service_name
-                # One of the service's slots is about to take over from a removed service.
-                has_heir = binding.slot <= replicas or binding.slot == surplus_slot
-                is_inherited = self._is_ownerless(binding) and has_heir
-                is_other_slot = binding.slot not in (0, task.slot)
-                if (is_own_service or is_inherited) and is_other_slot and not binding.is_released:
-                    nodes.add(binding.node)
-        return nodes
-
     def _bindings(self, volume: str) -> dict[str, VolumeBinding]:
         """Return a volume's bindings by slot name, including those that this pass has added."""
         return {**self._snapshot.volumes.get(volume, {}), **self._added[volume]}
 
-    def _is_ownerless(self, binding: VolumeBinding) -> bool:
-        """Return whether a binding's service does not exist, so another may inherit its data."""
-        return binding.service not in self._replicas
+    def _all_bindings(self, task: Task, mount: Mount) -> list[VolumeBinding]:
+        return list(self._bindings(volume_name(task, mount)).values())
 
     def _binding_restriction(self, task: Task) -> Restriction | None:
         """Limit a task to the nodes that have all of its volumes, or to none while it must wait."""
@@ -275,32 +262,25 @@ class StatefulPlacement:
             nodes = frozenset({task.node})
         else:
             for mount in local_mounts(task, settings):
-                if bindings := self._required(task, mount):
-                    holders = frozenset(binding.node for binding in bindings)
+                required = self._required(task, mount)
+                if isinstance(required, Restriction):
+                    return required
+                if required:
+                    holders = frozenset(binding.node for binding in required)
                     nodes = holders if nodes is None else nodes & holders
-                    locations.update(map(self._location, bindings))
+                    locations.update(map(self._location, required))
         reasons = sorted(locations)[:LOCATIONS_SHOWN_MAX]
-        if is_exclusive and (blocker := self._blocker(task, nodes or frozenset())):
-            reasons.append(self._waiting_reason(task, blocker))
+        if is_exclusive and (wait := self._overlaps.reason_to_wait(task, nodes or frozenset())):
+            reasons.append(wait)
             nodes = frozenset[NodeId]()
         if nodes is None or not reasons:
             return None
-        return Restriction(nodes, "; ".join(reasons), is_binding=bool(locations))
-
-    def _waiting_reason(self, task: Task, blocker: _Placed) -> str:
-        node = self._snapshot.nodes.get(blocker.node)
-        name = blocker.node if node is None else node_name(node)
-        other = blocker.task
-        if other.service_name == task.service_settings.job_of and is_live(other):
-            replica = f"{slot_name(other)} on node {name}"
-            return f"{replica} is using the volume, and is not being stopped"
-        return f"waiting for node {name} to confirm that task {other.id} has stopped"
+        return Restriction(nodes, "; ".join(reasons), Reason.VOLUME if locations else Reason.NONE)
 
     def preference(self, task: Task, restriction: Restriction | None) -> Restriction | None:
         """Return the nodes to try first for a task with volumes, or None without a preference.
 
-        The result is a subset of the nodes that `restriction` allows. It leaves out nodes on which
-        another replica uses a volume of the same name. Of the rest, it favors a node to which the
+        The result is a subset of the nodes that `restriction` allows. It favors a node to which the
         volume was moved, or else the node of the volumes in the label `hivewire.near-volumes`, or
         else a node on which other tasks already mount the volume read-only.
         """
@@ -309,9 +289,8 @@ class StatefulPlacement:
         allowed = self._nodes if restriction is None else restriction.nodes
         if len(allowed) <= 1:
             return None
-        unshared = allowed - self._sibling_nodes(task)
         favored = self._move_targets(task) or self._near_nodes(task) or self._reader_nodes(task)
-        nodes = (unshared & favored) or unshared
+        nodes = allowed & favored
         return Restriction(nodes, "") if nodes and nodes != allowed else None
 
     def _move_targets(self, task: Task) -> set[NodeId]:
@@ -352,7 +331,8 @@ class StatefulPlacement:
         """
         if is_standalone(task):  # workers create these, so they must not affect placement
             return [], ""
-        self._assigned[slot_name(task)] = _Placed(task, node.id)
+        self._assigned[slot_name(task)] = Placed(task, node.id)
+        self._writers.add(task, node.id)
         bindings = bindings_for(self._snapshot, task, node)
         hostname = ""
         if bindings and keeps_hostname(self._snapshot, task):
@@ -373,89 +353,64 @@ class StatefulPlacement:
             for binding in unrecorded_bindings(self._snapshot, service):
                 self._added[binding.volume][binding.owner] = binding
 
-    def _required(self, task: Task, mount: Mount) -> list[VolumeBinding]:
-        """Return the bindings whose nodes the task is limited to, or an empty list for no limit."""
+    def _required(self, task: Task, mount: Mount) -> list[VolumeBinding] | Restriction:
+        """Return the bindings whose nodes the task is limited to, or why that is not decided.
+
+        An empty list means no limit.
+        """
         self._adopt(task.service)
-        volume = volume_name(task, mount)
-        by_owner = self._bindings(volume)
         parent = task.service_settings.job_of  # a derived job uses the volumes of its parent
         owner = f"{parent}.{task.slot}" if parent else slot_name(task)
-        own = by_owner.get(owner)
+        own = self._bindings(volume_name(task, mount)).get(owner)
         if own is not None and not own.is_released:
             return [own]
-        bindings = list(by_owner.values())
+        settings = service_settings(self._snapshot, task)
+        bindings = self._all_bindings(task, mount)
+        if _is_plain_host_path(mount, settings):
+            bindings = [it for it in bindings if self._is_related(task, it)]
         service = self._snapshot.services.get(task.service)
-        if service is not None and follows_volumes(service):
-            return self._followed(task, mount, service, bindings)
-        return [] if mount.is_read_only else self._inherited(task, mount, bindings)
-
-    def _inherited(
-        self, task: Task, mount: Mount, bindings: list[VolumeBinding]
-    ) -> list[VolumeBinding]:
-        """Return those of a volume's bindings whose data a replica without its own takes over.
-
-        A service that is redeployed under another name takes over slot by slot. Otherwise, it would
-        start with empty volumes.
-        """
-        has_one_of_its_slot = any(it.slot == task.slot for it in bindings)
-        surplus_slot = self._surplus_slot(task.service_name, bindings) if task.slot == 1 else None
-        inherited: list[VolumeBinding] = []
-        for binding in bindings:
-            # A restore is recorded for slot 1, and may follow a release of this slot's old copy.
-            is_wanted = binding.service == RESTORED or not has_one_of_its_slot
-            is_spare = is_wanted and _has_no_heir(binding, task, mount)
-            is_of_slot = binding.slot in (task.slot, surplus_slot) or is_spare
-            is_free = self._is_ownerless(binding) and not binding.is_released
-            if is_of_slot and is_free and not self._belongs_to_sibling(binding, task, bindings):
-                inherited.append(binding)
-        return inherited
-
-    def _surplus_slot(self, service: str, bindings: list[VolumeBinding]) -> int | None:
-        """Return the old slot that the first replica takes over if no replica has an old number.
-
-        For example, `data-3` may have belonged to slot 3 alone, and now be mounted by two replicas.
-        """
-        if any(it.service == service and it.slot == 1 for it in bindings):
-            return None  # it has had a copy of its own, so the old slot's is not its data
-        old_slots = [it.slot for it in bindings if it.slot and self._is_ownerless(it)]
-        lowest = min(old_slots, default=0)
-        return lowest if lowest > self._replicas.get(service, 0) else None
-
-    def _followed(
-        self, task: Task, mount: Mount, service: Service, bindings: list[VolumeBinding]
-    ) -> list[VolumeBinding]:
-        """Return those of a volume's bindings that a service which `follows_volumes` must join."""
-        is_shared = mount.is_read_only or service.spec.settings.shares_volumes
-        if not is_shared and not service.spec.mode.is_job:
-            bindings = [it for it in bindings if not self._belongs_to_sibling(it, task, bindings)]
-        if current := self._current(bindings):
+        is_follower = follows_volumes(service)
+        is_shared = mount.is_read_only or settings.shares_volumes
+        if is_shared or (service is not None and service.spec.mode.is_job):
+            # A copy that may be stale is still better than an empty volume. But an earlier service
+            # with a job's name may have left the data of other replicas.
+            others = bindings if is_shared else _of_others(task, bindings)
+            return (self._current(bindings) or _unreleased(others)) if is_follower else []
+        existing = [it for it in _of_others(task, bindings) if it.service in self._replicas]
+        if is_follower and (current := self._current(existing)):
             return current
-        # A copy that may be stale is still better than an empty volume.
-        remaining = [binding for binding in bindings if not binding.is_released]
-        if is_shared:
-            return remaining
-        # Two replicas of one service must not be sent to write to the same files.
-        return [it for it in remaining if not it.slot or it.service != task.service_name]
+        inheritance = find_inheritance(task, mount, bindings, self._replicas)
+        if inheritance.bindings:
+            return self._inherited(task, inheritance)
+        return _unreleased(existing) if is_follower else []
 
-    def _belongs_to_sibling(
-        self, binding: VolumeBinding, task: Task, bindings: Iterable[VolumeBinding]
-    ) -> bool:
-        """Return whether the volume of a binding holds the data of another replica of the service.
+    def _is_related(self, task: Task, binding: VolumeBinding) -> bool:
+        """Return whether a host path has the data of a task's service, perhaps by an old name."""
+        if not binding.slot:
+            return False
+        if binding.service in self._replicas:
+            return binding.service == (task.service_settings.job_of or task.service_name)
+        is_same = not binding.image or program_of(binding.image) == program_of(task.spec.image)
+        is_elsewhere = binding.node in self._nodes and not self._matching(task, [binding.node])
+        return is_same and not is_elsewhere
 
-        That replica may have inherited the volume from a removed service. Replicas that shared a
-        volume under the old service name continue to share it.
-        """
-        if binding.service == task.service_name:
-            return binding.slot not in (0, task.slot)
-        if not self._is_ownerless(binding):
-            return False
-        on_node = [it for it in bindings if it.node == binding.node and not it.is_released]
-        heir_slots = {it.slot for it in on_node if it.service == task.service_name and it.slot}
-        if not heir_slots:
-            return False
-        old_slots = {it.slot for it in on_node if it.service == binding.service}
-        was_shared_with_heir = task.slot in old_slots and not heir_slots.isdisjoint(old_slots)
-        return not was_shared_with_heir
+    def _inherited(self, task: Task, inheritance: Inheritance) -> list[VolumeBinding] | Restriction:
+        """Return the bindings of the one copy that a replica inherits, or why it must wait."""
+        nodes = inheritance.nodes
+        if len(nodes) > 1:
+            nodes = self._matching(task, nodes)  # a constraint is the operator's choice
+        if len(nodes) == 1 and not inheritance.has_rival:
+            return [it for it in inheritance.bindings if it.node in nodes]
+        copies = sorted({it.node: it for it in inheritance.bindings}.values(), key=_owner_and_node)
+        shown = copies[:LOCATIONS_SHOWN_MAX]
+        places = ", ".join(f"{_user(it)} on node {it.node_name}" for it in shown)
+        volume = copies[0].volume
+        text = (
+            f"volume {volume} has the data of {places}, and it is not known which replica needs "
+            f"it: give up each copy that none needs with `hivewire volume release "
+            f"{shlex.quote(volume)} --node NODE`"
+        )
+        return Restriction(frozenset(), text, Reason.UNKNOWN_HEIR)
 
     def _current(self, bindings: Iterable[VolumeBinding]) -> list[VolumeBinding]:
         """Return one volume's bindings that belong to current replicas, or to a first replica.
@@ -473,60 +428,6 @@ class StatefulPlacement:
             current += (binding for binding in by_slot[:count] if not binding.is_released)
         return current
 
-    def _blocker(self, task: Task, nodes: frozenset[NodeId]) -> _Placed | None:
-        """Return a task that must end before an at-most-one task starts on one of `nodes`."""
-        service = self._snapshot.services.get(task.service)
-        rivals = list(rival_tasks(self._snapshot, service.spec)) if service else []
-
-        # Another task of the same replica, perhaps of a removed service with the same name.
-        slot = slot_name(task)
-        running = self._snapshot.tasks.by_service[task.service].derive(_running_by_slot)
-        sibling = running.get(slot)
-        if sibling and task.standby_for and not is_interrupted(sibling.task, rivals):
-            sibling = None  # a standby may prepare beside it: `slot_updates` delays its start
-        if found := self._assigned.get(slot) or sibling or self._leftovers.get(slot):
-            return found
-
-        # A derived job and its parent write to the same volumes.
-        if service and rivals:
-            removed_jobs = (
-                leftover
-                for leftover in self._leftovers.values()
-                if leftover.task.service_settings.job_of == service.spec.identity
-            )
-            if found := self._rival_blocker(rivals, chain(running.values(), removed_jobs)):
-                return found
-
-        # The service may have been redeployed under another name or in another mode.
-        volumes = set(written_volumes(task, service_settings(self._snapshot, task)))
-        for other, node in self._leftovers.values():
-            if node in nodes and volumes.intersection(
-                written_volumes(other, other.service_settings)
-            ):
-                return _Placed(other, node)
-        return None
-
-    def _rival_blocker(self, rivals: list[Task], others: Iterable[_Placed]) -> _Placed | None:
-        """Return the blocker among a service's `rival_tasks`, or among `others` that they await."""
-        for rival in rivals:
-            if rival.node and _may_write(rival):
-                return _Placed(rival, rival.node)
-        for rival in rivals:
-            if found := self._assigned.get(slot_name(rival)):
-                return found
-        # A job stops its parent only once, so no replica resumes while the job waits for another.
-        for other in others:
-            if is_interrupted(other.task, rivals) and self._can_stop_tasks(other.node):
-                return other
-        return None
-
-    def _can_stop_tasks(self, node_id: NodeId) -> bool:
-        """Return whether a node will confirm a stop. No signal ends a call to a disk that hangs."""
-        node = self._snapshot.nodes.get(node_id)
-        if node is None or node.state is not NodeState.READY:
-            return False
-        return all(it.kind is not FaultKind.STORAGE_HUNG for it in node.description.faults)
-
     @cached_property
     def _nodes(self) -> frozenset[NodeId]:
         return frozenset(self._snapshot.nodes)
@@ -537,24 +438,15 @@ class StatefulPlacement:
         return {it.spec.name: it.spec.replicas for it in self._snapshot.services.values()}
 
     @cached_property
-    def _readers(self) -> list[_Placed]:
+    def _readers(self) -> list[Placed]:
         """The latest task of each replica of the `volume_readers`."""
         groups = self._snapshot.tasks.by_service
         return [
-            _Placed(task, task.node)
+            Placed(task, task.node)
             for service in volume_readers(self._snapshot)
             for task in groups.get(service, NO_TASKS).derive(last_scheduled)
             if task.node
         ]
-
-    @cached_property
-    def _leftovers(self) -> dict[str, _Placed]:
-        """Tasks of removed services that may still be running, by slot name."""
-        groups = self._snapshot.tasks.by_service
-        found: dict[str, _Placed] = {}
-        for service in sorted(groups.keys() - self._snapshot.services.keys()):
-            found |= groups[service].derive(_running_by_slot)
-        return found
 
     def _location(self, binding: VolumeBinding) -> str:
         node = self._snapshot.nodes.get(binding.node)
@@ -568,7 +460,10 @@ class StatefulPlacement:
             )
         text += node_name(node)
         if node.state is not NodeState.READY:
-            return f"{text}, which is {node.state}"
+            return (
+                f"{text}, which is {node.state}: to fail over without its data, set the service "
+                f"label {NODE_BOUND_LABEL}=false"
+            )
         if node.description.is_shutting_down:
             return f"{text}, which is shutting down"
         if node.spec.availability is not Availability.ACTIVE:
@@ -576,30 +471,29 @@ class StatefulPlacement:
         return text
 
 
-def _has_no_heir(binding: VolumeBinding, task: Task, mount: Mount) -> bool:
-    """Return whether the task's service mounts another volume in the slot of a binding.
+def _is_plain_host_path(mount: Mount, settings: ServiceSettings) -> bool:
+    """Return whether a mount is a host path that no label declares as a volume.
 
-    With a name such as `data-{{.Task.Slot}}`, a volume's number need not be that of its old slot.
+    Unrelated services mount paths such as /var/log, so none must follow another there.
     """
-    in_old_slot = replace(task, slot=binding.slot)
-    return binding.slot > 0 and volume_name(in_old_slot, mount) != binding.volume
+    return mount.kind is MountKind.BIND and not settings.node_bound and not settings.shares_volumes
 
 
-def _may_write(task: Task) -> bool:
-    """Return whether a task is assigned to a node, and is running or may yet run there.
-
-    A canceled standby will never run, but may be busy with a pull for a long time.
-    """
-    return may_be_running(task) and (is_live(task) or not task.standby_for)
+def _of_others(task: Task, bindings: Iterable[VolumeBinding]) -> list[VolumeBinding]:
+    return [it for it in bindings if it.service != task.service_name]
 
 
-def _running_by_slot(tasks: Group) -> dict[str, _Placed]:
-    return {
-        slot_name(task): _Placed(task, task.node)
-        for task in tasks.values()
-        if task.node and _may_write(task)
-    }
+def _unreleased(bindings: Iterable[VolumeBinding]) -> list[VolumeBinding]:
+    return [it for it in bindings if not it.is_released]
 
 
-def _slots_in_use(tasks: Group) -> set[str]:
-    return {slot_name(it) for it in tasks.values() if may_be_running(it) and not it.standby_for}
+def _user(binding: VolumeBinding) -> str:
+    return binding.owner if binding.slot else binding.service
+
+
+def _owner_and_node(binding: VolumeBinding) -> tuple[str, str]:
+    return binding.owner, binding.node_name
+
+
+def _release_command(binding: VolumeBinding) -> str:
+    return f"hivewire volume release {shlex.quote(binding.volume)} --node {binding.node}"

@@ -69,7 +69,20 @@ REMEDIES: Mapping[str, str] = {
         "meets the service's constraints. If it is lost, remove it with `hivewire node rm --force "
         "LOST`. Once it is removed, run "
         "`hivewire volume restore VOLUME --node NODE --from LOST <FILE` with an export, or "
-        "`hivewire volume release VOLUME --node LOST` to start with an empty volume"
+        "`hivewire volume release VOLUME --node LOST` to start with an empty volume. If the data "
+        "is only a cache, `hivewire service update --label-add hivewire.node-bound=false "
+        "{service}` lets the replica fail over without it"
+    ),
+    Reason.SECOND_WRITER: (
+        "Two servers corrupt the files of a database: add a node for this replica, give it another "
+        "volume, or stop the other writer. If they can share the files, such as uploads, add "
+        '`hivewire.shared-volumes: "true"` to deploy.labels, or run `hivewire service update '
+        "--label-add hivewire.shared-volumes=true {service}`"
+    ),
+    Reason.UNKNOWN_HEIR: (
+        "Run `hivewire volume release VOLUME --node NODE` for each copy that no replica needs, "
+        "which deletes no files. To continue with a copy, run one replica with a constraint for "
+        "its node, and add the others later"
     ),
     Reason.NO_NODE: (
         "Add or activate a suitable node, or relax the service's constraints and reservations"

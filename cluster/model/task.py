@@ -173,17 +173,30 @@ class Reason(StrEnum):
     RESOURCES = "resources"
     VOLUME = "volume"
     NO_NODE = "no-node"
-    """The scheduler finds no suitable node, and none of the three reasons above applies."""
+    """The scheduler finds no suitable node, and none of its other reasons applies."""
+    SECOND_WRITER = "second-writer"
+    """Another replica or a container writes to the task's volume, and sharing is not declared."""
+    UNKNOWN_HEIR = "unknown-heir"
+    """A removed service has left copies of the task's volume, and none is clearly its own."""
 
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this reason."""
+        if self in (Reason.SECOND_WRITER, Reason.UNKNOWN_HEIR):
+            return Since(4, "reports of contested volumes")
         if self is Reason.STORAGE:
             return Since(3, "reports of storage faults")
         return Since(3, "reports of full disks") if self is Reason.DISK_FULL else None
 
 
-SCHEDULER_REASONS = (Reason.CONSTRAINTS, Reason.RESOURCES, Reason.VOLUME, Reason.NO_NODE)
+SCHEDULER_REASONS = (
+    Reason.CONSTRAINTS,
+    Reason.RESOURCES,
+    Reason.VOLUME,
+    Reason.NO_NODE,
+    Reason.SECOND_WRITER,
+    Reason.UNKNOWN_HEIR,
+)
 """The reasons of a pending task. A node cannot report them."""
 
 

@@ -3,8 +3,7 @@
 A volume binding records which node stores a replica's local volume, so that the replica is always
 scheduled on the node that has its data.
 
-See `docs/guides/volumes.md` for the rules, and
-`docs/decisions/0023-slots-are-bound-to-their-volumes.md` for the reasons.
+See `docs/guides/volumes.md` for the rules, and `docs/design/control-plane.md` for the reasons.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from cluster.model.ids import NodeId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, ServiceSettings
 from cluster.model.protocol_level import Since
-from cluster.model.service import ServiceMode, ServiceSpec, TaskSpec
+from cluster.model.service import ServiceSpec, TaskSpec
 from cluster.model.stack.image_volumes import enclosing_volume
 from cluster.model.task import KEPT_HOSTNAMES, Task, is_standalone
 from cluster.model.task_data import FOUND_DATA, TaskData
@@ -34,6 +33,7 @@ RESTORED = "(restored)"
 
 No service can have this name, so it counts as a removed one, whose successors follow its volume.
 """
+SUPERSEDED_BINDINGS = Since(4, "records of other writers of bound volumes")
 CURRENT_COPIES = Since(3, "records of the current copies of volumes")
 LAST_IMAGES = Since(3, "records of the images that have used volumes")
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
@@ -79,6 +79,11 @@ class VolumeBinding:
     """
     target: Annotated[str, FOUND_DATA] = ""
     """For an anonymous volume, the path at which the replica's tasks mount it."""
+    is_superseded: Annotated[bool, SUPERSEDED_BINDINGS] = False
+    """Whether another has written to the volume while the replica was removed or scaled to 0.
+
+    The replica then waits for that writer, like a new one. Its next task clears this.
+    """
 
     @property
     def owner(self) -> str:
@@ -227,16 +232,6 @@ def keeps_identity(task: Task, settings: ServiceSettings) -> bool:
     return bool(task.slot) and has_own_data(task, settings)
 
 
-def unbound_paths(spec: TaskSpec, settings: ServiceSettings) -> list[str]:
-    """Return the host paths in which a task may store data that does not keep it on its node.
-
-    The result is empty if the label `hivewire.node-bound` states either choice.
-    """
-    mounts = spec.mounts if settings.node_bound is None else ()
-    written = (it.source for it in mounts if it.kind is MountKind.BIND and not it.is_read_only)
-    return [path for path in written if not is_system_path(path)]
-
-
 def is_system_path(path: str) -> bool:
     """Return whether a host path is a socket, a device or system information, rather than data."""
     return _NOT_DATA.fullmatch(path) is not None
@@ -314,17 +309,16 @@ def check_node_bound(spec: TaskSpec, settings: ServiceSettings) -> None:
         )
 
 
-def check_shared_volumes(spec: TaskSpec, settings: ServiceSettings, mode: ServiceMode) -> None:
+def check_shared_volumes(spec: TaskSpec, settings: ServiceSettings) -> None:
     """Validate a service's `hivewire.shared-volumes` label.
 
     Raises:
-        InvalidArgumentError: If the service is global, or has no local volume to share.
+        InvalidArgumentError: If the service has no local volume to share.
     """
-    may_bind = settings.node_bound is not False and any(map(writes_to_host, spec.mounts))
-    has_storage = may_bind or bool(local_mounts(spec, settings))
-    if settings.shares_volumes and (mode.is_global or not has_storage):
+    has_storage = any(map(writes_to_host, spec.mounts)) or local_mounts(spec, ServiceSettings())
+    if settings.shares_volumes and not (has_storage or local_mounts(spec, settings)):
         raise InvalidArgumentError(
-            f"invalid label {SHARED_VOLUMES_LABEL} 'true': expected a replicated service with a "
+            f"invalid label {SHARED_VOLUMES_LABEL} 'true': expected a service with a "
             "local named volume or a writable bind mount"
         )
 

@@ -17,6 +17,7 @@ from cluster.control.volumes.hidden_data import (
     find_hidden_data,
     find_other_views,
     has_only_one_heir,
+    is_given_up,
     is_not_used_yet,
     is_unmounted,
     own_bindings,
@@ -49,6 +50,8 @@ def check_bound_data(service: Service, snapshot: Snapshot, *, is_rollback: bool 
             f"{view.successor} at {view.path}, instead of {view.binding.volume}"
         )
     found = find_hidden_data(service, snapshot)
+    if not is_rollback:  # a rollback does not name what it would give up
+        found = [it for it in found if not is_given_up(it, service)]
     if not found:
         return
     first = min(found, key=lambda it: it.cause.value)
@@ -73,13 +76,16 @@ def unmounted_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str
         return []
     service = Service(stored.id, spec)
     bindings = own_bindings(service, snapshot)
-    unmounted = (it for it in bindings if is_unmounted(it, service, snapshot))
+    hidden = find_hidden_data(service, snapshot)
+    given_up = [it.binding for it in hidden if is_given_up(it, service)]
+    kept = (it for it in bindings if it not in given_up)
+    unmounted = (it for it in kept if is_unmounted(it, service, snapshot))
     by_copy = {(it.volume, it.node): it for it in unmounted}
     return [
-        f"{hidden.owner} does not mount its earlier data in {hidden.volume} on node "
-        f"{hidden.node_name}. To keep it, mount it at another path. To give it up, run "
-        f"`hivewire {_release(hidden)}`"
-        for hidden in by_copy.values()
+        f"{binding.owner} does not mount its earlier data in {binding.volume} on node "
+        f"{binding.node_name}. To keep it, mount it at another path. To give it up, run "
+        f"`hivewire {_release(binding)}`"
+        for binding in by_copy.values()
     ]
 
 

@@ -24,9 +24,7 @@ from cluster.api.admission.service_warnings import (
 )
 from cluster.api.admission.tls_checks import admission_warnings
 from cluster.api.admission.volume_checks import (
-    bind_mount_warnings,
-    second_writer_warnings,
-    shared_volume_warnings,
+    interruption_warnings,
     split_volume_warnings,
     update_order_warnings,
 )
@@ -165,10 +163,8 @@ def consent_fields(spec: ServiceSpec, snapshot: Snapshot) -> Json:
     }
 
 
-def spec_warnings(
-    spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo, peers: list[str]
-) -> list[str]:
-    """Return a valid spec's warnings, given the earlier state and its deployment's services."""
+def spec_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> list[str]:
+    """Return a valid spec's warnings, given the earlier state."""
     current = _current_spec(spec, snapshot)
     return [
         *ignored_setting_warnings(spec),
@@ -177,10 +173,8 @@ def spec_warnings(
         *update_order_warnings(spec),
         *socketcall_warnings(spec),
         *access_warnings(spec, snapshot),
-        *shared_volume_warnings(spec),
         *split_volume_warnings(spec, snapshot),
-        *second_writer_warnings(spec, snapshot, peers),
-        *bind_mount_warnings(spec),
+        *interruption_warnings(spec),
         *unmounted_volume_warnings(spec, snapshot),
         *capability_warnings(spec, snapshot, facts),
         *certificate_warnings(spec, snapshot),

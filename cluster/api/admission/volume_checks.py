@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.control.moves import is_displaced
-from cluster.control.slots import has_completed, is_live
 from cluster.model.errors import FailedPreconditionError
-from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
+from cluster.model.labels import SHARED_VOLUMES_LABEL
 from cluster.model.node import Node, node_name
 from cluster.model.service import ServiceSpec, UpdateOrder
 from cluster.model.task import slot_name
@@ -13,7 +11,6 @@ from cluster.model.volume import (
     exclusive_sources,
     is_at_most_one,
     local_mounts,
-    unbound_paths,
 )
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -21,7 +18,6 @@ from cluster.state.volumes import (
     all_bindings,
     bindings_of,
     needs_confirmed_stop,
-    service_settings,
 )
 
 
@@ -41,22 +37,6 @@ def update_order_warnings(spec: ServiceSpec) -> list[str]:
     return [warning]
 
 
-def shared_volume_warnings(spec: ServiceSpec) -> list[str]:
-    """Return a warning for each volume that only the replicas on the same node would share."""
-    replicas = min(spec.replicas, spec.concurrency_max) if spec.mode.is_job else spec.replicas
-    is_one_per_node = spec.mode.is_global or spec.task.placement.replicas_max_per_node == 1
-    if replicas <= 1 or is_one_per_node or spec.settings.shares_volumes:
-        return []
-    return [
-        f"each node has its own copy of the volume {mount.source}, which only replicas on the same "
-        "node share. If all replicas need the same files, such as uploads, set the service label "
-        f"{SHARED_VOLUMES_LABEL}=true. If each needs its own, as a database does, use "
-        "--replicas-max-per-node 1"
-        for mount in local_mounts(spec.task, spec.settings)
-        if not mount.is_read_only and ".Task.Slot" not in mount.source
-    ]
-
-
 def split_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     """Return a warning for each volume that replicas should share, but have on several nodes."""
     warnings: list[str] = []
@@ -72,65 +52,14 @@ def split_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return warnings
 
 
-def second_writer_warnings(spec: ServiceSpec, snapshot: Snapshot, peers: list[str]) -> list[str]:
-    """Return a warning for each volume that both this service and another server write to.
-
-    `peers` are the services of the same deployment, whose author chose to share the volume.
-    """
-    if not is_at_most_one(spec.task, spec.settings):
+def interruption_warnings(spec: ServiceSpec) -> list[str]:
+    """Return a warning for each volume for which a derived job stops its parent."""
+    if not spec.settings.job_of:
         return []
-    if spec.settings.job_of:
-        return [
-            f"service {spec.settings.job_of} is stopped while this job runs, because both write "
-            f"to {source}. If "
-            f"they can share it, set the service label {SHARED_VOLUMES_LABEL}=true"
-            for source in sorted(exclusive_sources(spec.task, spec.settings))
-        ]
-    specs = (service.spec for service in snapshot.services.values())
-    others = {it.name for it in specs if not (it.mode.is_job or it.settings.shares_volumes)}
-    done = {
-        service.spec.name: service.spec.task
-        for service in snapshot.services.values()
-        if has_completed(snapshot, service)
-    }
-    if done.get(spec.name) == spec.task:
-        return []
-    others -= {spec.name, *peers, *done}
     return [
-        f"service {owner} also writes to the volume {mount.source}, and two servers corrupt a "
-        "database. Remove one service, mount the volume read-only or, if they can share it, set "
-        f"the service label {SHARED_VOLUMES_LABEL}=true"
-        for mount in local_mounts(spec.task, spec.settings)
-        if not mount.is_read_only
-        for owner in sorted(others & {it.service for it in bindings_of(snapshot, mount.source)})
-    ]
-
-
-def bind_mount_warnings(spec: ServiceSpec) -> list[str]:
-    """Return a warning for each bind mount whose data a replica could leave behind."""
-    return [
-        f"the bind mount {path} does not keep a replica on its node, so after a drain or a "
-        "failure, it may start on another node without these files. If they are data, set the "
-        f"service label {NODE_BOUND_LABEL}=true. If all nodes share them, set it to false"
-        for path in (() if spec.mode.is_global else unbound_paths(spec.task, spec.settings))
-    ]
-
-
-def left_path_warnings(snapshot: Snapshot, node: Node) -> list[str]:
-    """Return a warning for each bind mount that a replica leaves behind on a drained node.
-
-    Args:
-        snapshot: The cluster state, in which the node is drained.
-        node: The node.
-    """
-    name, tasks = node_name(node), snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
-    return [
-        f"{slot_name(task)} moves to another node without the files in {path} on {name}. If they "
-        f"are its data, activate {name} and add the constraint node.id=={node.id}. Once the "
-        f"replica is back, set the service label {NODE_BOUND_LABEL}=true"
-        for task in tasks
-        if task.slot and is_live(task) and is_displaced(snapshot, task)
-        for path in unbound_paths(task.spec, service_settings(snapshot, task))
+        f"service {spec.settings.job_of} is stopped while this job runs, because both write to "
+        f"{source}. If they can share it, set the service label {SHARED_VOLUMES_LABEL}=true"
+        for source in sorted(exclusive_sources(spec.task, spec.settings))
     ]
 
 

@@ -27,7 +27,7 @@ from cluster.model.container import (
 )
 from cluster.model.errors import InvalidArgumentError, UnimplementedError
 from cluster.model.ids import FileId
-from cluster.model.labels import reject_service_labels
+from cluster.model.labels import SHARED_VOLUMES_LABEL, reject_service_labels
 from cluster.model.secret_config import FileKind
 from cluster.model.service import ServiceSpec, TaskSpec
 from cluster.model.templates import HOSTNAME_TEMPLATE_LENGTH_MAX, check, is_template
@@ -59,7 +59,9 @@ def read_container_spec(container: Fields, *, has_templates: bool = True) -> Tas
     """
     image = read_image(container.text("Image"))
     labels = container.text_map("Labels")
-    reject_service_labels("container", labels)
+    # A standalone container declares that it shares a replica's volume with the services' label.
+    accepted = () if has_templates else (SHARED_VOLUMES_LABEL,)
+    reject_service_labels("container", {k: v for k, v in labels.items() if k not in accepted})
     return TaskSpec(
         image=image,
         entry_point=container.texts("Command"),

@@ -117,7 +117,7 @@ async def record_external(backend: LocalNode, request: web.Request) -> web.Respo
 
 @routes.delete("/volumes/{id}")
 async def delete(backend: LocalNode, request: web.Request) -> web.Response:
-    """Delete a volume that no task or service uses.
+    """Delete a volume that no task or service uses, and end its bindings.
 
     With the query parameter `offline`, the check with the managers is skipped.
 
@@ -186,12 +186,12 @@ async def _remove(
     skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
     async with backend.volumes.replacement_lock(name):
         permit = RemovalPermit() if skips_managers else await _permit(backend, name)
-        if not permit.is_stale:
+        if not (permit.is_stale or permit.is_bound):
             await backend.volumes.remove(name, ended)
             return
-        # The tasks that the move stopped remain in the service's history.
-        with suppress(NotFoundError):
-            await backend.volumes.remove(name, _history(backend))
+        # The tasks that a move stopped remain in the service's history.
+        with suppress(NotFoundError):  # the managers may have missed an earlier deletion
+            await backend.volumes.remove(name, _history(backend) if permit.is_stale else ended)
     await backend.request_removal(VolumeRemoval(name, is_done=True, version=permit.version))
 
 

@@ -1,7 +1,8 @@
 """Finds the volumes that were created before their first service, so that it starts with the data.
 
 The scheduler knows only bound volumes. A volume that a user has created and filled on one node is
-therefore bound to that node before the service is stored.
+therefore bound to that node before the service is stored. If several nodes have it, all copies are
+bound, and a single replica waits until a constraint or a release has left one (`volumes.heirs`).
 
 Invariant: a node can claim a volume only for a service that the scheduler could give it anyway.
 """
@@ -9,6 +10,7 @@ Invariant: a node can claim a volume only for a service that the scheduler could
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from urllib.parse import quote
 
 import msgspec
@@ -22,11 +24,14 @@ from cluster.api.admission.volume_settings import (
 from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.http.node_client import NodeApi
 from cluster.control.constraints import meets
+from cluster.model.container import Mount
 from cluster.model.errors import ClusterError
+from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Availability, Node, NodeState, node_name
-from cluster.model.service import ServiceSpec
+from cluster.model.service import ServiceMode, ServiceSpec
+from cluster.model.task import Task
 from cluster.model.templates import is_template
-from cluster.model.volume import VolumeBinding, local_mounts
+from cluster.model.volume import VolumeBinding, local_mounts, volume_name
 from cluster.state.changes import PutVolumeBinding
 from cluster.state.snapshot import Snapshot
 
@@ -66,11 +71,21 @@ async def find_existing_volumes(
 
 def unclaimed_volumes(spec: ServiceSpec, snapshot: Snapshot) -> set[str]:
     """Return the local volumes of `spec` that have no binding, and that no service mounts."""
-    unbound = {it.source for it in local_mounts(spec.task, spec.settings)} - snapshot.volumes.keys()
+    mounts = local_mounts(spec.task, spec.settings)
+    unbound = [it for it in mounts if it.source not in snapshot.volumes]
     if not unbound:
-        return unbound
-    services = snapshot.services.values()
-    return unbound - {it.source for other in services for it in other.spec.task.mounts}
+        return set()
+    mounted = {it.source for other in snapshot.services.values() for it in other.spec.task.mounts}
+    names = {name for it in unbound if it.source not in mounted for name in _names(it, spec)}
+    return names - snapshot.volumes.keys()
+
+
+def _names(mount: Mount, spec: ServiceSpec) -> set[str]:
+    """Return the volumes that a mount gives to the replicas of a service."""
+    if not is_template(mount.source) or spec.mode.is_global:
+        return {mount.source}
+    first = Task(TaskId(""), ServiceId(spec.name), spec.name, spec.task, service_labels=spec.labels)
+    return {volume_name(replace(first, slot=it + 1), mount) for it in range(spec.replicas)}
 
 
 def _bind(
@@ -95,6 +110,11 @@ def _bind(
                 f"the volume {volume} already exists on node {name}, and is now bound to it. Only "
                 "the tasks on that node have its files"
             )
+        elif candidates := _single_replica_candidates(holders, spec):
+            bindings += (
+                PutVolumeBinding(VolumeBinding(volume, EXISTING, 0, node.id, node_name(node)))
+                for node in candidates
+            )
         else:
             warnings.append(
                 f"the volume {volume} exists on {', '.join(sorted(map(node_name, holders)))}, but "
@@ -104,6 +124,13 @@ def _bind(
                 "constraint for the right node, which must be active"
             )
     return bindings, warnings
+
+
+def _single_replica_candidates(holders: list[Node], spec: ServiceSpec) -> list[Node]:
+    """Return the nodes whose copy may be the data of a service's only replica."""
+    if spec.mode is not ServiceMode.REPLICATED or spec.replicas > 1:
+        return []
+    return [it for it in holders if meets(it, spec.task.placement.constraints)]
 
 
 async def volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolume] | None:

@@ -15,7 +15,6 @@ from cluster.api.admission.tls_checks import (
 from cluster.api.admission.volume_checks import (
     bound_volume_warnings,
     check_unforced_removal,
-    left_path_warnings,
 )
 from cluster.api.backend.cluster_store import ClusterStore, RaftView, Reachability
 from cluster.api.backend.interfaces import StoreAndLocal
@@ -117,8 +116,7 @@ async def update(backend: ClusterStore, request: web.Request) -> web.Response:
         warnings += admission_warnings(specs, replace(snapshot, nodes=nodes))
     if changed.spec.availability is Availability.DRAIN:
         consequence = "a drain does not move or stop their tasks"
-        left = left_path_warnings(replace(snapshot, nodes=nodes), node)
-        for warning in (*bound_volume_warnings(snapshot, node, consequence), *left):
+        for warning in bound_volume_warnings(snapshot, node, consequence):
             warnings.append(warning)
             # The Docker CLI ignores the response body.
             logger.warning("node drained: node=%s advice=%s", node.id, warning)

@@ -160,7 +160,7 @@ async def admit_service(
     spec = service.spec
     if not request.is_rollback:
         check_effects(service, snapshot, backend.engine_info())
-    warnings = spec_warnings(spec, snapshot, backend.engine_info(), list(request.peers))
+    warnings = spec_warnings(spec, snapshot, backend.engine_info())
     stored = snapshot.services.get(service.id)
     if stored and request.is_rollback:
         tasks = snapshot.tasks.by_service.get(stored.id, NO_TASKS).values()

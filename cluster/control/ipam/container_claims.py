@@ -19,6 +19,7 @@ from zlib import crc32
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import address_to_int, allocatable, capacity, reserved_addresses
 from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
+from cluster.control.volumes.writers import check_container
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.network import Network
 from cluster.model.node import SCTP_NEEDS, Role
@@ -168,7 +169,12 @@ def _is_pooled(network: Network, requested: NetworkAttachmentSpec) -> bool:
 
 
 def check_volumes(snapshot: Snapshot, task: Task) -> None:
-    """Raise `ConflictError` if a container's volume is being moved, or was moved since its exit."""
+    """Check that a container may start with its volumes.
+
+    Raises:
+        ConflictError: If one is being moved, was moved since its exit, or has another writer.
+    """
+    check_writes(snapshot, task)
     for volume in sorted(mounted_volumes(task)):
         if task.node in locked_nodes(snapshot, volume):
             raise ConflictError(
@@ -178,6 +184,18 @@ def check_volumes(snapshot: Snapshot, task: Task) -> None:
             raise ConflictError(
                 f"volume {volume} was moved to another node, and the copy on this node is "
                 "outdated: create the container on that node"
+            )
+
+
+def check_writes(snapshot: Snapshot, task: Task) -> None:
+    """Raise `ConflictError` if a container would write beside a replica, or to a stale copy."""
+    check_container(snapshot, task)
+    for mount in task.spec.mounts:
+        is_stale = task.node in snapshot.stale_copies.get(mount.source, {})
+        if is_stale and not mount.is_read_only and not is_ended(task.status.state):
+            raise ConflictError(
+                f"this node has only a stale copy of volume {mount.source}: mount it read-only "
+                "(:ro), or create the container on the node that `hivewire volume ls` names"
             )
 
 

@@ -147,9 +147,12 @@ class _Scheduler:
         nodes = eligible_nodes(task, self.candidates, restriction)
         reason = self._filters.reason(task, map(self.candidates.of, nodes))
         # A volume's node that only lacks memory must not get the advice to release the volume.
-        if restriction is not None and restriction.is_binding and reason is not Reason.RESOURCES:
-            return Reason.VOLUME
-        return reason
+        if restriction is None or not restriction.reason or reason is Reason.RESOURCES:
+            return reason
+        since = restriction.reason.since
+        if since and since.level > self._snapshot.level:  # COMPAT(0.6): it lacks these reasons.
+            return reason
+        return restriction.reason
 
     def _no_suitable_node(self, task: Task, restriction: Restriction | None) -> str:
         nodes = sorted(eligible_nodes(task, self.candidates, restriction))

@@ -169,6 +169,8 @@ def _own_container(snapshot: Snapshot, node: NodeId, task_id: TaskId) -> Task:
 
 def _start(snapshot: Snapshot, task: Task, request: StartContainer | RunContainer) -> list[Change]:
     if isinstance(request, StartContainer) and not claims_at_start(task):
+        if is_idle(task):
+            claims.check_writes(snapshot, task)
         return [SetDesiredState(task.id, TaskState.RUNNING)]
     _check_changeable(task)
     after = 0 if isinstance(request, StartContainer) else request.after

@@ -5,7 +5,8 @@ spec itself changes, so every creation, update and rollback of a service is comp
 bindings of that service's name. These outlive a scale-down and a removal.
 
 Invariant: a replica keeps each bound volume at its path, until the operator has released the volume
-or has restored another one to take its place, and nothing has written to the original since.
+or has restored another one to take its place, and nothing has written to the original since. A
+request can also give the data up, with a tmpfs or `hivewire.node-bound=false` (`given_up`).
 
 Source: `docs/decisions/0100-managers-keep-bound-volumes-mounted.md`.
 """
@@ -104,6 +105,17 @@ def find_hidden_data(service: Service, snapshot: Snapshot) -> list[HiddenData]:
         elif _is_outdated(it.successor, it.binding, snapshot) or _is_still_written(it, stored):
             remaining.append(replace(it, cause=Cause.OUTDATED_COPY))
     return remaining
+
+
+def is_given_up(hidden: HiddenData, service: Service) -> bool:
+    """Return whether the spec of `service` states that the hidden files are not needed."""
+    if service.spec.settings.node_bound is False:
+        return True
+    if hidden.cause is not Cause.UNMOUNTED:
+        return False  # the replica keeps the volume, so a part of it may be hidden by mistake
+    mounts = replica_mounts(service, hidden.binding)
+    at_path = (it.mount for it in mounts if it.target == hidden.path)
+    return any(it.kind is MountKind.TMPFS for it in at_path)
 
 
 def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:
@@ -330,7 +342,7 @@ def _is_still_written(hidden: HiddenData, stored: Service | None) -> bool:
 def _is_outdated(copy: str, original: VolumeBinding, snapshot: Snapshot) -> bool:
     """Return whether a task may have written to a bound volume since `copy` was restored.
 
-    Other global services do not count. They cannot be stopped for a copy, and stay with the volume.
+    Any other task or container with a writable mount counts too (`writers.record_absences`).
     """
     if original.node in locked_nodes(snapshot, copy):
         return True  # the restore may yet fail, and leave the files of an earlier one

@@ -1,4 +1,8 @@
-"""Decides whether a node may delete one of its volumes (pure)."""
+"""Decides whether a node may delete one of its volumes, and ends its bindings afterward (pure).
+
+Invariant: only a node's report that it has deleted a volume on request ends a binding here. A
+volume that is merely missing may be on a disk that comes back.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from dataclasses import dataclass
 
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
-from cluster.state.changes import Change, ExpectVolume, ForgetStaleCopy
+from cluster.state.changes import Change, ExpectVolume, ForgetStaleCopy, ReleaseVolume
 from cluster.state.snapshot import Snapshot
 from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import bindings_of
@@ -16,8 +20,8 @@ from cluster.state.volumes import bindings_of
 class VolumeRemoval:
     """A node's request to the managers for permission to delete a local volume.
 
-    If the volume was an outdated copy left by a move to another node, the node sends the request
-    again with `is_done` set after deleting it.
+    If the volume was bound, or was an outdated copy left by a move to another node, the node sends
+    the request again with `is_done` set after deleting it.
     """
 
     volume: str
@@ -39,6 +43,8 @@ class RemovalPermit:
     """
     version: int = 0
     """See `ExpectVolume`."""
+    is_bound: bool = False
+    """Whether the volume is bound to a removed service. The node must then notify them too."""
 
 
 def decide_removal(
@@ -78,7 +84,12 @@ def decide_removal(
             f"`hivewire volume release --node {node} {name}`"
         )
     is_stale = node in snapshot.stale_copies.get(name, {})
-    permit = RemovalPermit(is_stale, snapshot.volume_versions.get(name, 0))
-    if is_stale and removal.is_done:
-        return permit, [ExpectVolume(name, removal.version), ForgetStaleCopy(name, node)]
-    return permit, []
+    permit = RemovalPermit(is_stale, snapshot.volume_versions.get(name, 0), is_bound=bool(owners))
+    if not removal.is_done or not (is_stale or owners):
+        return permit, []
+    changes: list[Change] = [ExpectVolume(name, removal.version)]
+    if is_stale:
+        changes.append(ForgetStaleCopy(name, node))
+    if owners:
+        changes.append(ReleaseVolume(name, node))
+    return permit, changes

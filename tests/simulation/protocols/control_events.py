@@ -81,7 +81,7 @@ class Scenario:
         shared = {AT_MOST_ONE_LABEL: "false"}
         specs = (
             ServiceSpec("db", replace(server, mounts=_volumes("data", "wal")), extra),
-            ServiceSpec("shards", replace(server, mounts=shard), single | extra, replicas=2),
+            ServiceSpec("shards", replace(server, mounts=shard), extra, replicas=2),
             ServiceSpec("cron", server, single),
             ServiceSpec("uploads", replace(plain, mounts=_volumes("files")), shared),
             ServiceSpec("web", plain, replicas=3),

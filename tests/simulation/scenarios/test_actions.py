@@ -76,6 +76,7 @@ def test_short_lived_services_and_containers_have_their_outcomes(world: World) -
         containers.run_container,
         stateful.move_shard,
         stateful.rename_stateful_service,
+        stateful.add_second_writer,
         uploads.share_and_restore,
         keys.change_autolock,
     )

@@ -17,6 +17,7 @@ from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.support.remedies import Remedy, printed_commands, remedied
 
 MOUNT = "src=data,dst=/data"
+SHARED = "--label hivewire.shared-volumes=true"
 
 
 def rows_file(cluster: SimulatedCluster, world: World, target: str = "/data") -> Path:
@@ -39,8 +40,7 @@ def test_rollback_keeps_the_volume_until_it_is_given_up(world: World) -> None:
 
     refusal = m1.hivewire("service rollback db", status=1)
     assert "scaling replaces the spec" in refusal
-    for change in ("--mount-rm /data", "--label-add hivewire.node-bound=false"):
-        assert "without its data" in m1.hivewire(f"service update {change} db", status=1)
+    assert "without its data" in m1.hivewire("service update --mount-rm /data db", status=1)
     m1.hivewire("service update --force db")
     assert rows_file(cluster, world).read_text() == "precious"
 
@@ -71,8 +71,8 @@ def test_database_keeps_its_rows_when_another_service_gives_up_its_volume(world:
     cluster = SimulatedCluster.form(world, managers=1, workers=1)
     m1 = cluster["m1"]
     with cluster.scheduling_only_on("w1"):
-        for name in ("db", "worker"):
-            m1.hivewire(f"service create --name {name} --mount {MOUNT} nginx")
+        m1.hivewire(f"service create --name db --mount {MOUNT} {SHARED} nginx")
+        m1.hivewire(f"service create --name worker --mount {MOUNT} nginx")
     rows_file(cluster, world).write_text("precious")
 
     refusal = m1.hivewire("service update --mount-rm /data worker", status=1)
@@ -128,27 +128,6 @@ def test_volume_that_an_earlier_release_has_hidden_is_a_problem(world: World) ->
 def fill(node: SimulatedNode, rows: str) -> None:
     node.hivewire("volume create data")
     (data_directory(node.data_root, "data") / "rows").write_text(rows)
-
-
-@simulated
-def test_service_switches_to_the_other_existing_copy(world: World) -> None:
-    cluster = SimulatedCluster.form(world, managers=1, workers=1)
-    m1 = cluster["m1"]
-    for node in cluster.nodes:
-        fill(node, f"rows of {node.name}")
-    remedy = Remedy(m1.hivewire(f"service create --name db --mount {MOUNT} nginx"))
-    wrong = rows_file(cluster, world)
-    wrong_node = wrong.read_text().removeprefix("rows of ")
-    right = "w1" if wrong_node == "m1" else "m1"
-
-    m1.hivewire("service rm db")
-    wait_until("db has stopped", lambda: not m1.get("/tasks").items())
-    remedy.run(m1, "volume release", NODE=wrong_node, stdin="y\n")
-    m1.hivewire(
-        f"service create --name db --mount {MOUNT} --constraint node.hostname=={right} nginx"
-    )
-    assert rows_file(cluster, world).read_text() == f"rows of {right}"
-    assert wrong.exists()
 
 
 @simulated

@@ -30,7 +30,7 @@ def test_volume_of_a_stopped_service_is_not_deleted(lab: AnyLab) -> None:
 @lab_scenario(managers=1, workers=1)
 def test_move_is_refused_while_a_container_uses_the_volume(lab: AnyLab) -> None:
     m1, w1 = Database(lab).lab.nodes
-    box = {"Image": "host", "Cmd": ["sleep", "999"], "HostConfig": {"Binds": ["log:/mnt"]}}
+    box = {"Image": "host", "Cmd": ["sleep", "999"], "HostConfig": {"Binds": ["log:/mnt:ro"]}}
     w1.api.call("POST", "/containers/create?name=box", box)
     w1.api.call("POST", "/containers/box/start")
     assert "container box" in m1.hivewire("volume move data m1", status=1)

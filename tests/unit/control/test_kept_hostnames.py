@@ -31,6 +31,7 @@ from tests.unit.control.world import World
 from tests.unit.numeric_ids import seed_of_numeric_short_id
 
 A, B = NodeId("a"), NodeId("b")
+IN_STACK = "volumes=data label.com.docker.stack.namespace"
 FIRST, SECOND = "1" * 12, "2" * 12
 
 
@@ -155,16 +156,16 @@ def test_derived_job_neither_takes_nor_erases_the_hostname(world: World) -> None
 
 
 def test_renamed_replicas_inherit_slot_by_slot(world: World) -> None:
-    old = hostnames(world, f"{DB} replicas=2")
-    new = hostnames(world, "delete service db", "service pg volumes=data replicas=3")
+    old = hostnames(world, "node b", f"{DB} replicas=2")
+    new = hostnames(world, "delete service db", "node c", "service pg volumes=data replicas=3")
     assert [new["pg.1"], new["pg.2"]] == [old["db.1"], old["db.2"]]
     assert new["pg.3"] not in old.values()
 
 
 def test_services_that_share_a_volume_inherit_by_name_in_another_stack(world: World) -> None:
-    old = hostnames(world, "service a_mq volumes=data", "service a_init volumes=data")
+    old = hostnames(world, *(f"service a_{it} {IN_STACK}=a" for it in ("mq", "init")))
     run(world, "delete service a_mq", "delete service a_init")
-    new = hostnames(world, *(f"service b_{it} volumes=data" for it in ("init", "mq", "tool")))
+    new = hostnames(world, *(f"service b_{it} {IN_STACK}=b" for it in ("init", "mq", "tool")))
     assert [new["b_mq.1"], new["b_init.1"]] == [old["a_mq.1"], old["a_init.1"]]
     assert len(set(new.values())) == 3
 
@@ -197,7 +198,7 @@ def test_restore_brings_the_hostname_of_the_export(
 
 @pytest.mark.parametrize("is_deployed_first", [False, True])
 def test_restore_gives_each_writer_its_own_hostname(world: World, is_deployed_first: bool) -> None:
-    services = ("service b_init volumes=data", "service b_mq volumes=data")
+    services = (f"service b_init {IN_STACK}=b", f"service b_mq {IN_STACK}=b")
     if is_deployed_first:
         run(world, *services, *(f"{it} replicas=0" for it in services))
     restore(world, {"a_mq.1": FIRST, "a_init.1": SECOND})

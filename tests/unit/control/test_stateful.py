@@ -20,8 +20,8 @@ from cluster.model.labels import (
 )
 from cluster.model.node import NodeState
 from cluster.model.service import TaskSpec
-from cluster.model.task import TaskState, TaskStatus, slot_name
-from cluster.model.volume import is_node_bound
+from cluster.model.task import Reason, TaskState, TaskStatus, slot_name
+from cluster.model.volume import VolumeBinding, is_node_bound
 from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.codec import decode_changes, decode_snapshot, encode_changes, encode_snapshot
@@ -93,7 +93,15 @@ def test_drain_keeps_bound_task_running(world: World) -> None:
     assert world.handle("tasks") == "db.1#1 RUNNING node=a"
 
 
-@pytest.mark.parametrize("options", ["data", "data:ro", "data:ro mode=replicated-job"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        "data label.hivewire.shared-volumes=true",
+        "data:ro",
+        "data mode=replicated-job",
+        "data:ro mode=replicated-job",
+    ],
+)
 def test_backup_follows_the_volume(world: World, options: str) -> None:
     assert run(world, DB, f"service backup volumes={options}") == {"db.1": "a", "backup.1": "a"}
 
@@ -195,7 +203,6 @@ def test_renamed_service_inherits_each_slot(world: World, volume: str, replicas:
         ("volumes=d2", "volumes=d{{.Task.Slot}} replicas=2", "pg.2"),
         ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2", "pg.1"),
         ("volumes=d{{.Task.Slot}} replicas=2", "volumes=d2 replicas=2", "pg.2"),
-        ("volumes=d{{.Task.Slot}} replicas=3", "volumes=d3 replicas=2", "pg.1"),
     ],
 )
 def test_volume_is_inherited_if_a_template_moves_it_to_another_slot(
@@ -209,12 +216,25 @@ def test_volume_is_inherited_if_a_template_moves_it_to_another_slot(
     assert set(nodes.values()) <= {"b"}
 
 
-def test_volume_of_a_higher_slot_is_kept_free_while_its_old_task_stops(world: World) -> None:
+def test_volume_that_two_slots_could_inherit_goes_to_neither(world: World) -> None:
     old = "service db volumes=d{{.Task.Slot}} replicas=3 constraints=node.id==a"
-    run(world, old, "service filler replicas=6 constraints=node.id==b")
-    decided = world.handle("delete service db\nservice pg volumes=d3 replicas=2\ndecide")
-    assert "waiting for node a" in decided
-    assert run(world, "run") == {"pg.1": "a", "pg.2": "b"}
+    nodes = run(world, old, "delete service db", "service pg volumes=d3 replicas=2")
+    assert all("has the data of db.3 on node a" in str(it) for it in nodes.values())
+    assert {it.status.reason for it in world.tasks()} == {Reason.UNKNOWN_HEIR}
+    nodes = run(world, "service pg volumes=d3", "service pg volumes=d3 replicas=2")
+    assert nodes == {"pg.1": "a", "pg.2": "b"}
+
+
+@pytest.mark.parametrize("mode", ["replicas=2", "mode=global"])
+def test_replica_waits_among_several_copies_until_a_constraint_chooses(
+    world: World, mode: str
+) -> None:
+    run(world, "node c availability=pause", f"{DB} {mode}")
+    if "global" not in mode:
+        world.apply([c.PutVolumeBinding(VolumeBinding("data", "other", 1, NodeId("c"), "c"))])
+    nodes = run(world, "delete service db", "service pg volumes=data")
+    assert "`hivewire volume release data --node NODE`" in str(nodes["pg.1"])
+    assert run(world, "service pg volumes=data constraints=node.id==a") == {"pg.1": "a"}
 
 
 def test_released_first_replica_does_not_take_over_a_higher_slot(world: World) -> None:
@@ -244,7 +264,10 @@ def test_released_replica_does_not_take_the_data_of_one_that_was_scaled_away(wor
     assert run(world, "node c", f"{service}3") == {"db.1": "a", "db.2": "b", "db.3": "c"}
     run(world, f"{service}2", "delete service db", "node c state=down")
     world.apply(release_changes(world.snapshot, "data", NodeId("a")))
-    assert run(world, "service pg volumes=data replicas=2") == {"pg.1": "a", "pg.2": "b"}
+    nodes = run(world, "service pg volumes=data replicas=2")
+    assert "has the data of db.3 on node c" in str(nodes["pg.1"])
+    world.apply(release_changes(world.snapshot, "data", NodeId("c")))
+    assert run(world, "run") == {"pg.1": "a", "pg.2": "b"}
 
 
 def test_renamed_replica_waits_for_its_volume_if_a_template_lacks_the_slot(world: World) -> None:
@@ -269,10 +292,14 @@ def test_renamed_replicas_do_not_inherit_the_same_volume(
     assert nodes[f"pg.{replicas[0]}"] == "b"
 
 
-def test_renamed_replicas_continue_to_share_a_volume(world: World) -> None:
-    old = run(world, f"{DB} replicas=3")
-    new = run(world, "delete service db", "node c", "service pg volumes=data replicas=3")
-    assert list(new.values()) == list(old.values()) == ["a", "b", "a"]
+def test_renamed_replicas_share_their_old_copy_only_with_the_label(world: World) -> None:
+    run(world, f"{DB} replicas=2")
+    world.apply([c.PutVolumeBinding(VolumeBinding("data", "db", 3, NodeId("a"), "a"))])
+    pg = "service pg volumes=data replicas=3"
+    world.handle("delete service db")
+    nodes = run(world, "node c", pg)
+    assert "pg.1 writes to data on node a" in str(nodes["pg.3"])
+    assert run(world, f"{pg} label.hivewire.shared-volumes=true")["pg.3"] in ("a", "b")
 
 
 @pytest.mark.parametrize("replicas", [0, 1])

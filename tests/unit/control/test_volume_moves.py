@@ -186,10 +186,6 @@ def test_bound_volume_is_removable_only_without_its_owner(world: World, is_relea
     decide_removal(world.snapshot, A, VolumeRemoval("data"))
 
 
-def test_replicas_share_a_volume_only_as_a_last_resort(world: World) -> None:
-    assert run(world, f"{DB} replicas=3") == {"db.1": "a", "db.2": "b", "db.3": "a"}
-
-
 def test_new_replica_avoids_the_volume_of_a_stopped_one(world: World) -> None:
     run(world, DB, "service filler replicas=3 constraints=node.id==b")
     world.handle(f"{DB} image=v2\ndecide\n{DB} image=v2 replicas=2")
@@ -199,12 +195,12 @@ def test_new_replica_avoids_the_volume_of_a_stopped_one(world: World) -> None:
 def test_replica_limit_counts_a_bound_slot_between_tasks(world: World) -> None:
     slots = run(world, "node b availability=pause", DB, f"{DB} replicas=2 max=1")
     assert slots["db.1"] == "a"
-    assert "do not share a volume" in str(slots["db.2"])
+    assert "db.1 writes to data on node a" in str(slots["db.2"])
 
 
-def test_replicas_never_share_a_volume_with_the_label(world: World) -> None:
-    slots = run(world, f"{DB} replicas=3 label.hivewire.at-most-one=true")
-    assert "do not share a volume" in str(slots["db.3"])
+def test_replicas_never_share_a_volume_by_default(world: World) -> None:
+    slots = run(world, f"{DB} replicas=3")
+    assert "db.1 writes to data on node a; db.2 writes to data on node b" in str(slots["db.3"])
 
 
 @pytest.mark.parametrize("seed", seeds(8))

@@ -9,16 +9,25 @@ import pytest
 from cluster.control.batch import decide_all
 from cluster.control.standalone import containers
 from cluster.model.container import Mount, MountKind
+from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.task import TaskState
-from cluster.model.volume import VolumeMove
-from cluster.state.changes import AdvanceMove, BeginMove, MoveStep, PutNode, PutTask, ReleaseVolume
+from cluster.model.volume import VolumeBinding, VolumeMove
+from cluster.state.changes import (
+    AdvanceMove,
+    BeginMove,
+    MoveStep,
+    PutNode,
+    PutTask,
+    PutVolumeBinding,
+    ReleaseVolume,
+)
 from cluster.state.volumes import bindings_of
 from tests.unit.control.container_requests import make
 from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
-A, B = NodeId("a"), NodeId("b")
+A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 MOVE = VolumeMove("move", ("data",), A, B, "b")
 ALONE = "label.hivewire.at-most-one=true"
 OVERLAPPING = "label.hivewire.at-most-one=false"
@@ -45,7 +54,7 @@ PLACEMENTS = {
         {"db.1": "a", "db.2": "b"},
     ),
     "replicas that already share a node stay there": (
-        [f"{DB} replicas=2 {ON_A}", f"{DB} replicas=0", f"{DB} replicas=2 {ALONE}"],
+        [f"{DB} replicas=2 {ON_A} {SHARED}", f"{DB} replicas=0", f"{DB} replicas=2 {ALONE}"],
         {"db.1": "a", "db.2": "a"},
     ),
     "added volume joins the bound one": ([DB, LOAD_A, f"{DB},logs"], {"db.1": "a"}),
@@ -70,7 +79,7 @@ PLACEMENTS = {
         {"job.1": "a", "job.2": "a"},
     ),
     "replicas inherit nothing from a service that exists": (
-        [f"{DB} replicas=2", LOAD_A, f"{PG} replicas=2 {ALONE}"],
+        [f"{DB} replicas=2 {OVERLAPPING}", LOAD_A, f"{PG} replicas=2 {OVERLAPPING}"],
         {"pg.1": "b", "pg.2": "a"},
     ),
     "readers inherit nothing": (
@@ -194,17 +203,15 @@ def test_replica_inherits_a_copy_where_a_sibling_has_released_its_own(world: Wor
     assert run(world, f"{PG} replicas=2") == {"pg.1": "b", "pg.2": "a"}
 
 
-def test_replica_may_use_the_node_of_a_copy_that_no_sibling_inherits(world: World) -> None:
-    run(world, "node c", f"{DB} replicas=3", "delete service db", "remove a")
-    world.apply([ReleaseVolume("data", A)])
-    assert run(world, f"{PG} replicas=2 {ALONE}") == {"pg.1": "c", "pg.2": "b"}
-
-
-def test_single_replica_joins_another_service_where_its_removed_sibling_ran(world: World) -> None:
-    assert run(world, DB, f"{PG} replicas=2") == {"db.1": "a", "pg.1": "b", "pg.2": "a"}
-    run(world, f"{PG} replicas=0", LOAD_A)
-    world.apply([ReleaseVolume("data", B)])
-    assert run(world, PG)["pg.1"] == "a"
+def test_new_replica_does_not_start_on_a_copy_that_it_does_not_inherit(world: World) -> None:
+    run(world, "node c", f"{PG} replicas=2", f"{PG} replicas=0")
+    world.apply(
+        [ReleaseVolume("data", A), PutVolumeBinding(VolumeBinding("data", "db", 3, C, "c"))]
+    )
+    nodes = run(world, "node a availability=pause", f"{PG} replicas=2")
+    assert "has the data of db.3: to use it anyway" in str(nodes["pg.1"])
+    world.apply([ReleaseVolume("data", C)])
+    assert run(world, "run") == {"pg.1": "c", "pg.2": "b"}
 
 
 def test_unchanged_binding_is_not_committed_again(world: World) -> None:
@@ -363,15 +370,33 @@ def test_container_binds_no_volume_and_follows_no_binding(world: World) -> None:
     assert [it.owner for it in bindings_of(world.snapshot, "data")] == ["db.1"]
 
 
-def test_container_does_not_wait_for_a_removed_writer(world: World) -> None:
+def test_container_is_refused_until_a_removed_writer_has_stopped(world: World) -> None:
     run(world, DB)
     world.handle("delete service db")
     create = make(mounts=(Mount(MountKind.VOLUME, "/data", "data"),))
-    for request in (create, containers.RunContainer(create.id, 0)):
-        world.apply(containers.decide(world.snapshot, A, request, world.now))
-        while world.step(is_delayed=lambda it: it.service == "db"):
-            pass
+    world.apply(containers.decide(world.snapshot, A, create, world.now))
+    while world.step(is_delayed=lambda it: it.service == "db"):
+        pass
+    start = containers.RunContainer(create.id, 0)
+    with pytest.raises(ConflictError, match=r"db\.1 writes to data"):
+        containers.decide(world.snapshot, A, start, world.now)
+    world.run()
+    world.apply(containers.decide(world.snapshot, A, start, world.now))
+    world.run()
     assert world.snapshot.tasks[create.id].status.state is TaskState.RUNNING
+
+
+@pytest.mark.parametrize("writer", ["container", "global"])
+def test_nothing_begins_to_write_to_a_stale_copy(world: World, writer: str) -> None:
+    run(world, DB, f"{DB} replicas=0")
+    world.apply([BeginMove(MOVE)])
+    run(world, "run")
+    world.apply([AdvanceMove(MOVE.id, MoveStep.COMPLETE)])
+    if writer == "global":
+        assert "stale copy" in str(run(world, f"{PG} mode=global")["pg.a"])
+    else:
+        with pytest.raises(ConflictError, match="only a stale copy"):
+            run_container(world, A, "data")
 
 
 def test_task_of_a_removed_service_does_not_bind_its_replica_later(world: World) -> None:

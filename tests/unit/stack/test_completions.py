@@ -10,8 +10,6 @@ from cluster.compose.service import with_compose_defaults
 from cluster.compose.tree import YamlNode
 from cluster.model.service import RestartCondition
 from cluster.model.stack.purpose import PURPOSE_LABEL, Purpose
-from cluster.model.volume import VolumeBinding
-from cluster.state.changes import PutVolumeBinding
 from tests.unit.cli.conftest import Shell
 from tests.unit.stack.staged_deployments import deploy, end, here, running, specs
 
@@ -129,20 +127,6 @@ async def test_rollback_to_a_release_of_the_previous_client_keeps_the_purpose(
     await deploy(shell, SEEDED, "environment: [A=1]")
     assert "(1 of 2 services)" in await shell.run("stack", "rollback", "x")
     assert specs(shell)["x_seed"].purpose is Purpose.SERVER
-
-
-@pytest.mark.parametrize("scaled", ["x_app", "x_seed"])
-async def test_completed_service_is_no_second_server(shell: Shell, scaled: str) -> None:
-    text = SEEDED.replace("depends_on: [seed]", "VERSION") + "volumes: {data: {}}"
-    await deploy(shell, text, "volumes: ['data:/data'], restart: on-failure", "--detach")
-    (node,) = shell.backend.snapshot().nodes
-    await shell.backend.commit(
-        [PutVolumeBinding(VolumeBinding("x_data", it, 1, node, "n1")) for it in specs(shell)]
-    )
-    scale = ("service", "scale", "--detach", f"{scaled}=1")
-    assert "two servers" in await shell.run(*scale)
-    await end(shell, "x_seed")
-    assert "two servers" not in await shell.run(*scale)
 
 
 async def test_new_deploy_section_does_not_repeat_a_completed_service(shell: Shell) -> None:

@@ -6,10 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.model.volume import VolumeBinding
 from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.stack.prediction import missing_source_error
-from cluster.state.changes import PutVolumeBinding
 from tests.unit.cli.conftest import Shell
 from tests.unit.stack.stack_files import write
 
@@ -19,20 +17,6 @@ DEPLOY = ("stack", "deploy", "--detach")
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-async def test_second_writer_is_reported_only_if_it_is_not_in_the_file(shell: Shell) -> None:
-    writer = "volumes: ['data:/data']"
-    (node,) = shell.backend.snapshot().nodes
-    await shell.backend.commit([PutVolumeBinding(VolumeBinding("x_data", "x_s1", 1, node, "n1"))])
-    for command in ("one", "two"):
-        write(writer, writer, rest="volumes: {data: {}}", command=command)
-        assert "also writes" not in await shell.run(*DEPLOY, "--dry-run")
-        assert "also writes" not in await shell.run(*DEPLOY)
-    assert "also writes" not in await shell.run("stack", "rollback", "--detach", "--yes", "x")
-    write(writer, rest="volumes: {data: {}}")
-    assert "x_s1 also writes" in await shell.run(*DEPLOY, "--dry-run")
-    assert "x_s1 also writes" in await shell.run(*DEPLOY)
 
 
 async def test_unencrypted_network_is_reported_once_with_a_remedy_that_works(shell: Shell) -> None:

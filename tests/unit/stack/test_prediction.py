@@ -211,8 +211,9 @@ async def test_unchanged_service_without_a_node_is_only_a_warning(shell: Shell) 
 
 
 async def test_dry_run_prints_the_warnings_of_the_deployment(shell: Shell) -> None:
-    write("volumes: ['/srv/pg:/data']")
-    assert "x_s0: the bind mount /srv/pg" in await shell.run("stack", "deploy", "--dry-run")
+    stateful = "volumes: ['data:/data'], deploy: {update_config: {order: start-first}}"
+    write(stateful, rest="volumes: {data: {}}")
+    assert "x_s0: stop-first is used" in await shell.run("stack", "deploy", "--dry-run")
 
 
 async def test_missing_dockerfile_is_rejected(

@@ -21,13 +21,19 @@ from cluster.api.engine.containers.routes import (
     local_task,
     next_poll,
     read_stop_options,
+    remove_container,
     stop_container,
     stop_signal,
 )
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.standalone.containers import RunContainer, StartContainer, UpdateContainer
-from cluster.model.errors import ForbiddenError, InvalidArgumentError, UnavailableError
+from cluster.model.errors import (
+    ConflictError,
+    ForbiddenError,
+    InvalidArgumentError,
+    UnavailableError,
+)
 from cluster.model.standalone import ContainerSettings
 from cluster.model.task import Task, TaskState, is_failed_start, is_standalone, task_name
 from cluster.state.containers import claims_at_start, is_idle
@@ -50,7 +56,12 @@ async def start_container(backend: LocalNode, request: web.Request) -> web.Respo
     _, task = find_container(backend, request.match_info["id"])
     if is_active(task):
         return web.Response(status=304)
-    await _start(backend, _standalone(task, "`docker service update --force`"))
+    try:
+        await _start(backend, _standalone(task, "`docker service update --force`"))
+    except ConflictError:
+        if task.is_removed_at_end:  # as in Docker, whose client waits for this removal
+            await remove_container(backend, task.id, deletes_volumes=True)
+        raise
     return web.Response(status=204)
 
 

@@ -16,7 +16,7 @@ from cluster.model.label_names import JOB_OF_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL, read_settings
 from cluster.model.service import Placement, Service, ServiceMode, ServiceSpec, TaskSpec
 from cluster.model.task import TaskState, TaskStatus
-from cluster.model.volume import CURRENT_COPIES, VolumeMove
+from cluster.model.volume import VolumeMove
 from cluster.state.changes import (
     AdvanceMove,
     BeginMove,
@@ -43,6 +43,7 @@ def bind(source: str, target: str = "/db") -> Mount:
     return Mount(MountKind.BIND, target, source)
 
 
+SHARED = {SHARED_VOLUMES_LABEL: "true"}
 DATA = volume("data")
 NEW = volume("new")
 READ_ONLY = structs.replace(DATA, is_read_only=True)
@@ -108,17 +109,10 @@ def stopped(it: Service) -> Service:
     return replace(it, spec=replace(it.spec, replicas=0))
 
 
-def with_previous_managers(world: World) -> World:
-    """Lower the protocol level to one at which restores are not recorded."""
-    world.snapshot = replace(world.snapshot, level=CURRENT_COPIES.level - 1)
-    return world
-
-
 LOST_VOLUMES = {
     "no mount": (service(DATA), service()),
     "other source": (service(DATA), service(volume("other"))),
     "anonymous volume": (service(DATA), service(volume(""))),
-    "tmpfs": (service(DATA), service(Mount(MountKind.TMPFS, "/db"))),
     "bind mount": (service(DATA), service(bind("/data"))),
     "template added": (service(DATA), service(PER_SLOT)),
     "volume per task": (service(DATA), service(volume("{{.Task.ID}}"))),
@@ -128,7 +122,6 @@ LOST_VOLUMES = {
         service(volume("{{.Service.Labels.v}}"), labels={"v": "new"}),
     ),
     "remote driver options": (service(DATA), service(structs.replace(DATA, driver_options=NFS))),
-    "opt-out label": (service(DATA), service(DATA, labels={NODE_BOUND_LABEL: "false"})),
     "other host path": (service(bind("/a"), labels=BOUND), service(bind("/b"), labels=BOUND)),
     "global": (service(DATA, mode=ServiceMode.GLOBAL), service(mode=ServiceMode.GLOBAL)),
     "global with a template": (
@@ -322,13 +315,6 @@ def test_move_of_two_volumes_begins_and_is_aborted_without_a_record_of_copies() 
     assert world.snapshot.volumes == before
 
 
-def test_managers_of_the_previous_release_get_the_same_bindings_from_a_restore() -> None:
-    world = with_previous_managers(running(service(DATA), service(DATA, replicas=0)))
-    before = world.snapshot.volumes
-    begin_restore(world, "new")
-    assert world.snapshot.volumes == before
-
-
 def test_reader_of_the_original_does_not_outdate_its_copy() -> None:
     world = running(service(DATA), service(DATA, replicas=0))
     restore(world, "new")
@@ -359,7 +345,8 @@ def test_one_restored_volume_does_not_replace_those_of_two_replicas() -> None:
 
 
 def test_one_restored_volume_does_not_replace_that_of_two_replicas_on_one_node() -> None:
-    world = running(service(DATA, replicas=2), service(DATA, replicas=0))
+    shared = service(DATA, replicas=2, labels=SHARED)
+    world = running(shared, service(DATA, replicas=0))
     restore(world, "new")
     assert "would not be mounted" in refusal(world, service(NEW, replicas=2))
 
@@ -377,7 +364,7 @@ def test_services_that_share_a_volume_switch_to_its_copy_one_by_one() -> None:
 
 
 def test_one_service_stops_sharing_a_volume_while_the_other_stays_bound() -> None:
-    world = running(service(DATA), service(DATA, name="worker"))
+    world = running(service(DATA), service(DATA, name="worker", labels=SHARED))
     assert "Keep db running" in refusal(world, service(name="worker"))
     with pytest.raises(FailedPreconditionError, match="is using it"):
         release_changes(world.snapshot, "data", NODE)
@@ -509,7 +496,21 @@ def test_service_that_already_ignores_its_binding_remains_changeable() -> None:
 def test_restored_volume_is_no_successor_if_it_would_not_bind_the_replica() -> None:
     world = running(service(DATA), service(DATA, replicas=0))
     restore(world, "new")
-    refusal(world, service(NEW, labels={NODE_BOUND_LABEL: "false"}))
+    refusal(world, service(structs.replace(NEW, driver_options=NFS)))
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [service(DATA, labels={NODE_BOUND_LABEL: "false"}), service(Mount(MountKind.TMPFS, "/db"))],
+)
+def test_data_is_given_up_by_an_update_but_not_by_a_rollback(changed: Service) -> None:
+    world = running(service(DATA))
+    with pytest.raises(FailedPreconditionError, match="without its data"):
+        check_bound_data(changed, world.snapshot, is_rollback=True)
+    assert not unmounted_volume_warnings(changed.spec, world.snapshot)
+    deploy(world, replace(changed, previous_spec=service(DATA).spec))
+    world.handle("at 1000\nrun")
+    assert not bindings_of(world.snapshot, "data")
 
 
 def test_restored_volume_is_no_successor_once_an_unrelated_service_has_used_it() -> None:
@@ -565,31 +566,10 @@ def test_derived_job_is_rejected_if_the_first_slot_has_no_data() -> None:
     assert "it would mount data1 at /db, instead of data2" in refusal(world, job(PER_SLOT))
 
 
-def test_previous_managers_accept_a_copy_only_while_its_replica_is_stopped() -> None:
-    world = with_previous_managers(running(service(DATA)))
-    restore(world, "new")
-    assert OUTDATED in refusal(world, service(NEW))
-    deploy(world, service(DATA, replicas=0), service(NEW))
-
-
-@pytest.mark.parametrize(
-    "deployed",
-    [[service(DATA), service(READ_ONLY)], [service(DATA, mode=ServiceMode.GLOBAL)]],
-    ids=["read-only", "global"],
-)
-def test_previous_managers_accept_a_copy_if_a_stop_is_needless_or_impossible(
-    deployed: list[Service],
-) -> None:
-    world = with_previous_managers(running(*deployed))
-    restore(world, "new")
-    deploy(world, service(NEW, mode=deployed[-1].spec.mode))
-
-
-def test_previous_managers_accept_no_successor_that_was_not_restored_on_the_node() -> None:
+def test_successor_that_was_not_restored_on_the_node_is_refused() -> None:
     worker = service(DATA, name="worker")
     world = running(service(DATA), worker, service(DATA, replicas=0))
     world.handle("node b")
-    world = with_previous_managers(world)
     assert "inner mount" in refusal(world, service(DATA, volume("new", "/db/inner")))
     world.apply([PutService(service(volume("empty"), name="worker"))])
     world.run()
@@ -598,8 +578,8 @@ def test_previous_managers_accept_no_successor_that_was_not_restored_on_the_node
     assert "would not be mounted" in refusal(world, service(NEW))
 
 
-def test_previous_managers_reject_the_way_back_to_a_restored_original() -> None:
-    world = with_previous_managers(running())
+def test_way_back_to_a_restored_original_is_refused() -> None:
+    world = running()
     restore(world, "data")
     deploy(world, service(DATA), service(READ_ONLY, name="backup"), service(DATA, replicas=0))
     restore(world, "new")
@@ -650,7 +630,7 @@ TRANSFERS = {
         None,
     ),
     "host path with another writer": (
-        [HOST_PATH, service(bind("/a"), name="worker", labels=BOUND)],
+        [HOST_PATH, service(bind("/a"), name="worker", labels=BOUND | SHARED)],
         OTHER_PATH,
         None,
     ),
@@ -706,7 +686,7 @@ def test_new_service_is_offered_a_copy_of_its_only_volume_into_an_unused_one(
 
 
 def test_global_service_is_removed_or_left_running_but_never_scaled() -> None:
-    world = running(service(DATA), service(DATA, name="agent", mode=GLOBAL))
+    world = running(service(DATA, labels=SHARED), service(DATA, name="agent", mode=GLOBAL))
     assert "agent=0" not in refusal(world, service(NEW))
     message = refusal(world, service(name="agent", mode=GLOBAL))
     assert printed_commands(message, "To give up the data")[0] == "service rm agent"

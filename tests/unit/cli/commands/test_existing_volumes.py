@@ -87,10 +87,26 @@ async def test_silent_node_is_named_for_a_new_volume(shell: Shell, state: NodeSt
 async def test_several_copies_are_named(shell: Shell, target: VolumeStore) -> None:
     for store in (target, shell.backend.volumes):
         await store.create("filled", {}, {})
-    assert "exists on n1, w1" in await shell.run(*CREATE, "nginx")
+    assert "exists on n1, w1" in await shell.run(*CREATE, "--replicas=2", "nginx")
     assert bound_nodes(shell) == []
     await shell.run("service", "rm", "app")
     assert "exists" not in await shell.run(*CREATE, "--constraint=node.hostname==w1", "nginx")
+
+
+async def test_all_copies_are_bound_for_a_single_replica(shell: Shell, target: VolumeStore) -> None:
+    for store in (target, shell.backend.volumes):
+        await store.create("filled", {}, {})
+    await shell.run(*CREATE, "nginx")
+    assert sorted(bound_nodes(shell)) == ["n1", "w1"]
+
+
+async def test_existing_volume_is_found_by_the_name_of_a_slot(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("shard2", {}, {})
+    mount = "--mount=src=shard{{.Task.Slot}},dst=/data"
+    await shell.run("service", "create", "-d", "--name=app", "--replicas=2", mount, "nginx")
+    assert [it.node_name for it in bindings_of(shell.backend.snapshot(), "shard2")] == ["w1"]
 
 
 async def test_external_volume_must_exist_on_some_node(

@@ -47,8 +47,8 @@ async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
     ("options", "code", "message"),
     [
         ("--mount src=data,dst=/d --update-order start-first", 0, "hivewire.shared-volumes=true"),
-        ("--label hivewire.shared-volumes=true", 1, "expected a replicated service with a local"),
-        ("--label hivewire.shared-volumes=true --mount src=db,dst=/d --mode global", 1, "expected"),
+        ("--label hivewire.shared-volumes=true", 1, "expected a service with a local"),
+        ("--label hivewire.shared-volumes=true --mount src=db,dst=/d --mode global", 0, ""),
         ("--label hivewire.shared-volumes=true --mount src=data,dst=/d", 0, "copies on w1, w2"),
         ("--label hivewire.near-volumes=a,,b", 1, "expected up to 100 volume names"),
         ("--label hivewire.replacement-delay=30", 1, "expected a duration"),
@@ -63,55 +63,6 @@ async def test_setting_without_effect_is_reported(
     assert message in await shell.run(
         "service", "create", "-d", *options.split(), "nginx", code=code
     )
-
-
-@pytest.mark.parametrize(
-    ("options", "is_warned"),
-    [
-        ("src=data", True),
-        ("src=data,ro", False),
-        ("src=data{{.Task.Slot}}", False),
-        ("src=data --replicas-max-per-node 1", False),
-        ("src=data --label hivewire.at-most-one=false", True),
-        ("src=data --label hivewire.shared-volumes=true", False),
-    ],
-)
-async def test_scaling_warns_if_replicas_could_share_a_volume(
-    shell: Shell, options: str, is_warned: bool
-) -> None:
-    create = f"service create -d --name pg --mount dst=/d,{options} nginx"
-    assert "same node" not in await shell.run(*create.split())
-    assert ("same node" in await shell.run("service", "scale", "-d", "pg=2")) is is_warned
-
-
-async def test_create_warns_if_another_service_writes_to_the_volume(shell: Shell) -> None:
-    for name, options, is_warned in (("db", "", False), ("backup", ",ro", False), ("pg", "", True)):
-        create = f"service create -d --name {name} --mount src=data,dst=/d{options} nginx"
-        assert ("service db also writes" in await shell.run(*create.split())) is is_warned
-
-
-@pytest.mark.parametrize(
-    ("options", "is_warned"),
-    [
-        ("src=/srv/pg", True),
-        ("src=/devel", True),
-        ("src=/srv/pg,ro", False),
-        ("src=/srv/pg --label hivewire.node-bound=true", False),
-        ("src=/srv/pg --label hivewire.node-bound=false", False),
-        ("src=/srv/pg --mode global", False),
-        ("src=/var/run/docker.sock", False),
-        ("src=/srv/agent.sock", False),
-        ("src=/dev/dri", False),
-        ("src=/etc/localtime", False),
-    ],
-)
-async def test_writable_bind_mount_gets_a_warning_at_creation_and_at_a_drain(
-    shell: Shell, options: str, is_warned: bool
-) -> None:
-    create = f"service create -d --name pg --mount type=bind,dst=/d,{options} nginx"
-    assert ("hivewire.node-bound=true" in await shell.run(*create.split())) is is_warned
-    drained = await shell.run("node", "update", "--availability=drain", "w1")
-    assert ("pg.1 moves to another node without the files in /" in drained) is is_warned
 
 
 @pytest.mark.parametrize("command", ["update -d --mount-rm /d pg", "rollback -d pg"])

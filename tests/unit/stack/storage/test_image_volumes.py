@@ -70,9 +70,6 @@ async def test_volume_stays_until_the_file_mounts_something_else(client: Client)
     assert "cannot find its data" in await deploy(client, deploy={"mode": "global"}, code=1)
     tmpfs = json.loads(re.findall("`tmpfs: (.*?)`", output)[0])
     await client.bind("db", "/data")
-    refusal = await deploy(client, tmpfs=tmpfs, code=1)
-    for command in printed_commands(refusal, "To give up the data"):
-        await client.shell.run(*command.split())
     await deploy(client, tmpfs=tmpfs)
     assert await client.mounts("db") == {"/data": "tmpfs"}
 

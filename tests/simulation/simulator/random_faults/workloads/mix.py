@@ -62,6 +62,7 @@ ACTIONS: tuple[Action, ...] = (
     volumes.restore_volume,
     stateful.move_shard,
     stateful.rename_stateful_service,
+    stateful.add_second_writer,
     stateful.fail_update_that_adds_a_volume,
     uploads.share_and_restore,
     keys.rotate_ca,

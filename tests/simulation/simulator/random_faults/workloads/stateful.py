@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from cluster.client.json_object import JsonObject
@@ -29,7 +29,7 @@ from tests.simulation.simulator.specs import service_spec
 async def move_shard(operator: Operator) -> None:
     """Two replicas have a volume of the same name on two nodes. Only the named copy is touched."""
     name = f"shard{operator.new_number()}"
-    spec = service_spec(name, 2, Mounts=mounts(name)) | {"Labels": {"hivewire.at-most-one": "true"}}
+    spec = service_spec(name, 2, Mounts=mounts(name))
     with operator.share("members"):
         operator.note(f"deploy {name} with two copies of its volume")
         async with deployed(operator, spec):
@@ -71,6 +71,32 @@ async def rename_stateful_service(operator: Operator) -> None:
                 await expect_refusal(removal, "409 .*is in use")
             await _expect_hosts(operator, new, 1)
         await operator.expect("the volume can be removed", partial(_remove, operator, host, old))
+
+
+async def add_second_writer(operator: Operator) -> None:
+    """Check that a rival on a volume starts only after the volume's service is gone."""
+    name = f"owner{operator.new_number()}"
+    rival = f"rival{operator.new_number()}"
+    spec = service_spec(name, Mounts=mounts(name))
+
+    def check_start(machine: Machine, task: RunSpec) -> None:
+        if task.name.startswith(f"{rival}.") and (machine is not host or operator.processes(name)):
+            operator.world.fail(f"{rival} has started on {machine}, beside {name} or without data")
+
+    async def is_waiting() -> bool:
+        errors = (it.text("Status.Err") for it in await operator.tasks_of(rival))
+        return any("hivewire.shared-volumes=true" in it for it in errors)
+
+    with operator.share("members"):
+        operator.note(f"deploy {name}, and {rival} with the same volume")
+        async with AsyncExitStack() as stack:
+            async with deployed(operator, spec):
+                (host,) = await _expect_hosts(operator, name, 1)
+                operator.world.start_observers.append(check_start)
+                await stack.enter_async_context(deployed(operator, spec | {"Name": rival}))
+                await operator.expect(f"{rival} waits", is_waiting)
+            await _expect_hosts(operator, rival, 1)
+        await operator.expect("the volume can be removed", partial(_remove, operator, host, name))
 
 
 async def fail_update_that_adds_a_volume(operator: Operator) -> None:

@@ -1,0 +1,326 @@
+"""Keeps a second writer away from a local volume, unless sharing was declared (pure).
+
+Invariant: two replicas, or a replica and a container, write to one copy of a volume only if that
+was declared, or if they already share it. A database's own lock does not help, because it does not
+work across PID namespaces. These count as a declaration:
+
+- the label `hivewire.shared-volumes` on either of them;
+- labels on both that let their tasks overlap or give their data up;
+- a job as one of them;
+- for different services: one stack, a volume that is `external` in either's stack, or a host path,
+  unless both run the same image and command.
+
+Example: `db.1` writes to `data` on the only node, and the service is scaled to 2. `db.2` waits, and
+its error names the label. It starts with a copy of its own as soon as a second node joins.
+
+A binding proves that its replica already shares the copy, so it restarts beside the other writers.
+That ends if one of them uses the copy while the replica is removed or scaled away
+(`record_absences`).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from cluster.control.slots import has_completed, should_run
+from cluster.model.container import Mount, MountKind
+from cluster.model.errors import ConflictError
+from cluster.model.ids import NodeId, TaskId
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.labels import SHARED_VOLUMES_LABEL
+from cluster.model.node import node_name
+from cluster.model.service import Service
+from cluster.model.task import Task, TaskState, is_ended, is_standalone
+from cluster.model.volume import (
+    SUPERSEDED_BINDINGS,
+    VolumeBinding,
+    data_of_binding,
+    is_node_directory,
+    mounts_of,
+    volume_name,
+    written_volumes,
+)
+from cluster.state.changes import Change, PutVolumeBinding
+from cluster.state.containers import is_idle
+from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS, Group
+from cluster.state.volume_moves import locked_nodes
+from cluster.state.volumes import all_bindings, may_be_running, service_settings
+
+SHARING_ADVICE = f"if they can share the files, add the service label {SHARED_VOLUMES_LABEL}=true"
+
+
+@dataclass(frozen=True, slots=True)
+class _Writer:
+    """A replica or a container with a writable mount of one volume."""
+
+    service: str
+    """The name of its service, of a derived job's parent, or "" for a container."""
+    slot: int
+    name: str
+    stack: str
+    program: tuple[str, ...]
+    """The name of its image, and its command line."""
+    is_job: bool
+    has_label: bool
+    allows_overlap: bool
+    is_host_path: bool
+    is_external: bool
+
+
+def _may_share(one: _Writer, other: _Writer) -> bool:
+    """Return whether it was declared that two writers use the same copy."""
+    if one.has_label or other.has_label or one.is_job or other.is_job:
+        return True
+    if one.allows_overlap and other.allows_overlap:
+        return True
+    if one.service == other.service:
+        return one.slot == other.slot  # the at-most-one rule keeps a replica's own tasks apart
+    if one.is_external or other.is_external or (one.stack and one.stack == other.stack):
+        return True
+    # Many programs share /var/log. The same one on the same path is a second deployment of it.
+    return one.is_host_path and one.program != other.program
+
+
+class Writers:
+    """The writers of all local volumes. An instance lasts for one decision or scheduler pass."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+        self._assigned = defaultdict[str, list[tuple[Task, NodeId]]](list)
+        """The tasks of this pass with their nodes, by volume."""
+
+    def add(self, task: Task, node: NodeId) -> None:
+        """Note that a replica was assigned in this pass."""
+        for volume in _writable_mounts(task):
+            self._assigned[volume].append((task, node))
+
+    def conflicts(
+        self, task: Task, added: Mapping[str, Mapping[str, VolumeBinding]]
+    ) -> dict[NodeId, str]:
+        """Return the nodes on which a task would be an undeclared writer, each with the other one.
+
+        Args:
+            task: A pending task, or a container that is about to start.
+            added: The bindings that are not in the snapshot yet, by volume and owner.
+        """
+        found: dict[NodeId, str] = {}
+        binds = () if is_standalone(task) else self._bound_volumes(task)
+        for volume, mount in _writable_mounts(task).items():
+            by_owner = {**self._snapshot.volumes.get(volume, {}), **added.get(volume, {})}
+            bindings = [it for it in by_owner.values() if not it.is_released]
+            newcomer = self._writer(task, mount)
+            own = [it for it in bindings if _belongs_to(task, it)]
+            for other, node in self._holders(volume, bindings, newcomer):
+                if volume not in binds and all(it.node != node for it in bindings):
+                    continue  # no replica keeps its data there
+                if node in found or _may_share(newcomer, other):
+                    continue
+                is_sibling = other.service == newcomer.service
+                if any(it.node == node and (is_sibling or not it.is_superseded) for it in own):
+                    continue
+                if volume in binds or not self._last_wrote_on(task, volume, node):
+                    found[node] = self._describe(other, volume, node)
+        return found
+
+    def _bound_volumes(self, task: Task) -> list[str]:
+        return written_volumes(task, service_settings(self._snapshot, task))
+
+    def _holders(
+        self, volume: str, bindings: Iterable[VolumeBinding], newcomer: _Writer
+    ) -> Iterator[tuple[_Writer, NodeId]]:
+        """Yield those that write to a volume or are about to, each with its node."""
+        tasks = list(self._assigned[volume])
+        for node in self._snapshot.nodes:
+            tasks += ((it, node) for it in self._users(volume, node) if _may_be_writing(it))
+        for binding in bindings:
+            service = self._services.get(binding.service)
+            if service is None:
+                continue
+            # Even a replica that is scaled away has data of its own, unlike a global predecessor.
+            is_sibling = binding.service == newcomer.service
+            if binding.slot if is_sibling else self._is_established(binding):
+                tasks.append((_replica_of(service, binding), binding.node))
+        for task, node in tasks:
+            if mount := _writable_mounts(task).get(volume):
+                yield self._writer(task, mount), node
+
+    def _users(self, volume: str, node: NodeId) -> list[Task]:
+        return self._snapshot.tasks.by_node.get(node, NO_TASKS).derive(_by_volume).get(volume, [])
+
+    def _is_established(self, binding: VolumeBinding) -> bool:
+        return not binding.is_superseded and not self._is_absent(binding)
+
+    def _is_absent(self, binding: VolumeBinding) -> bool:
+        """Return whether a replica is removed, scaled away or completed, and has stopped."""
+        users = self._users(binding.volume, binding.node)
+        if any(_belongs_to(it, binding) and may_be_running(it) for it in users):
+            return False
+        service = self._services.get(binding.service)
+        if service is None or has_completed(self._snapshot, service):
+            return True
+        if service.spec.mode.is_global:
+            return False
+        slots = self._snapshot.tasks.by_service.get(service.id, NO_TASKS).derive(_filled_slots)
+        return binding.slot not in slots and len(slots) >= service.spec.replicas
+
+    def _last_wrote_on(self, task: Task, volume: str, node: NodeId) -> bool:
+        """Return whether a replica that binds nothing replaces a task that wrote to a copy."""
+        if task.history and task.history.is_restart:
+            return task.history.last_good_node == node
+        users = self._users(volume, node)
+        of_slot = (it for it in users if (it.service, it.slot) == (task.service, task.slot))
+        return any(map(may_be_running, of_slot))
+
+    def _writer(self, task: Task, mount: Mount) -> _Writer:
+        service = self._snapshot.services.get(task.service)
+        settings = service_settings(self._snapshot, task)
+        labels = task.service_labels if service is None else service.spec.labels
+        stack = labels.get(STACK_LABEL, "")
+        is_container = is_standalone(task)
+        is_host_path = mount.kind is MountKind.BIND
+        name = f"{_identity(task)}.{task.slot}" if task.slot else f"service {task.service_name}"
+        return _Writer(
+            service=_identity(task),
+            slot=task.slot,
+            name=f"container {task.service_name}" if is_container else name,
+            stack=stack,
+            program=(program_of(task.spec.image), *task.spec.entry_point, *task.spec.command),
+            # A derived job binds on behalf of its parent, so it gets no more than its parent would.
+            is_job=service is not None and service.spec.mode.is_job and not settings.job_of,
+            has_label=settings.shares_volumes
+            or (is_container and task.spec.labels.get(SHARED_VOLUMES_LABEL) == "true"),
+            allows_overlap=is_container or False in (settings.node_bound, settings.at_most_one),
+            is_host_path=is_host_path,
+            # Both clients put the stack's label on the mounts of all its other volumes.
+            is_external=bool(stack) and not is_host_path and STACK_LABEL not in dict(mount.labels),
+        )
+
+    def _describe(self, writer: _Writer, volume: str, node: NodeId) -> str:
+        known = self._snapshot.nodes.get(node)
+        name = node if known is None else node_name(known)
+        return f"{writer.name} writes to {volume} on node {name}"
+
+    def absences(self) -> Iterator[VolumeBinding]:
+        """Yield the new value of each binding whose copy another has used in its absence."""
+        for binding in all_bindings(self._snapshot):
+            others = [
+                task
+                for task in self._users(binding.volume, binding.node)
+                if _is_meant_to_write(task) and not _belongs_to(task, binding)
+            ]
+            if not others or locked_nodes(self._snapshot, binding.volume):
+                continue  # writing a binding back could undo a move that completes meanwhile
+            changed = binding
+            if binding.restored_since:
+                changed = replace(changed, restored_since=())
+            if self._is_absent(binding):
+                changed = self._without_share(changed, others)
+            if changed != binding:
+                yield changed
+
+    def _without_share(self, binding: VolumeBinding, others: list[Task]) -> VolumeBinding:
+        if any(binding.slot and self._is_exclusive_sibling(it, binding) for it in others):
+            return replace(binding, is_released=True)  # the files remain bound to that sibling
+        if self._snapshot.level < SUPERSEDED_BINDINGS.level:  # COMPAT(0.6): it drops the field.
+            return binding
+        return replace(binding, is_superseded=True)
+
+    def _is_exclusive_sibling(self, task: Task, binding: VolumeBinding) -> bool:
+        service = self._services.get(binding.service)
+        if service is None or task.service != service.id:
+            return False
+        writer = self._writer(task, _writable_mounts(task)[binding.volume])
+        return not _may_share(writer, replace(writer, slot=binding.slot))
+
+    @cached_property
+    def _services(self) -> dict[str, Service]:
+        return {it.spec.name: it for it in self._snapshot.services.values()}
+
+
+def check_container(snapshot: Snapshot, container: Task) -> None:
+    """Check that a container may start. Unlike a replica, it cannot wait for its volumes.
+
+    Raises:
+        ConflictError: If it would be the undeclared second writer of a replica's volume.
+    """
+    if container.node is None or not container.spec.mounts:
+        return
+    if conflict := Writers(snapshot).conflicts(container, {}).get(container.node):
+        raise ConflictError(
+            f"{conflict}, and two writers can corrupt its files. Mount it read-only (:ro), or "
+            "scale that service to 0 and wait for it to stop. If they can share the files, add "
+            f"--label {SHARED_VOLUMES_LABEL}=true"
+        )
+
+
+def record_absences(snapshot: Snapshot) -> list[Change]:
+    """Return the changes that record who has written to a bound volume in its replica's place.
+
+    A copy that was restored earlier is then outdated, and an absent replica no longer shares.
+    """
+    return [PutVolumeBinding(it) for it in Writers(snapshot).absences()]
+
+
+def _writable_mounts(task: Task) -> dict[str, Mount]:
+    """Return a task's writable mounts of directories on its node, whether or not they bind it."""
+    return {
+        volume_name(task, mount): mount
+        for mount in mounts_of(task)
+        if mount.source and not mount.is_read_only
+        if is_node_directory(dict(mount.driver_options))
+    }
+
+
+def _by_volume(tasks: Group) -> dict[str, list[Task]]:
+    found = defaultdict[str, list[Task]](list)
+    for task in tasks.values():
+        for volume in _writable_mounts(task):
+            found[volume].append(task)
+    return dict(found)
+
+
+def _filled_slots(tasks: Group) -> set[int]:
+    return {task.slot for task in tasks.values() if should_run(task)}
+
+
+def _may_be_writing(task: Task) -> bool:
+    return not is_idle(task) if is_standalone(task) else may_be_running(task)
+
+
+def _is_meant_to_write(task: Task) -> bool:
+    """Return whether a task runs or is about to. A container can start before the next pass."""
+    state = task.status.state
+    return should_run(task) and state >= TaskState.ASSIGNED and not is_ended(state)
+
+
+def _identity(task: Task) -> str:
+    return "" if is_standalone(task) else task.service_settings.job_of or task.service_name
+
+
+def _belongs_to(task: Task, binding: VolumeBinding) -> bool:
+    return (_identity(task), task.slot) == (binding.service, binding.slot)
+
+
+def program_of(image: str) -> str:
+    """Return the last part of an image's name without its tag and digest, such as `postgres`."""
+    return image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+
+
+def _replica_of(service: Service, binding: VolumeBinding) -> Task:
+    """Return a task that stands for the replica of a binding."""
+    spec = service.spec
+    return Task(
+        TaskId(""),
+        service.id,
+        spec.name,
+        spec.task,
+        slot=binding.slot,
+        node=binding.node,
+        service_labels=spec.labels,
+        service_settings=spec.settings,
+        data=data_of_binding(binding),
+    )
