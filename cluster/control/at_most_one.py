@@ -62,10 +62,7 @@ class Overlaps:
         if other.service_name == task.service_settings.job_of and is_live(other):
             replica = f"{slot_name(other)} on node {name}"
             return f"{replica} is using the volume, and is not being stopped"
-        text = f"waiting for node {name} to confirm that task {other.id} has stopped"
-        if node is not None and node.state is NodeState.DOWN:
-            text += f": if it is lost, power it off and run `hivewire node rm --force {node.id}`"
-        return text
+        return f"waiting for node {name} to confirm that task {other.id} has stopped"
 
     def _blocker(self, task: Task, nodes: frozenset[NodeId]) -> Placed | None:
         """Return a task that must end before an at-most-one task starts on one of `nodes`."""
