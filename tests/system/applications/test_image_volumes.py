@@ -140,7 +140,7 @@ def remedies(refusal: str, verb: str) -> dict[str, str]:
 def test_data_survives_a_kill_an_update_and_a_reboot(tmp_path: Path) -> None:
     with running_shop(tmp_path) as shop:
         with shop.lab.scheduling_only_on("w1"):
-            assert "bound to its node" in shop.shell("hivewire stack deploy")
+            assert "without failover" in shop.shell("hivewire stack deploy")
         assert len(shop.lab["m1"].tasks("shop_db")) == 1, "the slow first start was interrupted"
         shop.write()
         shop.kill(*ACCESS)
