@@ -337,6 +337,8 @@ class PublishedPort:
     """Whether every replica listens on IPv6, so that IPv6 clients are forwarded by DNAT as well."""
     reserved: tuple[str, ...] = ()
     """The node's addresses at which the port is left to programs of the host, in sorted order."""
+    follows_firewall: bool = False
+    """Whether the host's input rules apply. Only ports deployed before 0.7.0 bypass them."""
 
 
 @dataclass(frozen=True, slots=True)

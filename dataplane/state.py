@@ -318,6 +318,8 @@ class IngressRules:
 
     A task would send its replies to a client in such a subnet into the overlay network.
     """
+    has_firewall: bool = False
+    """Whether other programs filter the host's input, so that published ports must ask them."""
 
     def destinations(self, port: PublishedPort) -> list[tuple[Address, int]]:
         """Return the (address, port) pairs of both families to which a port is translated."""

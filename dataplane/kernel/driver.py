@@ -415,16 +415,30 @@ class KernelDriver:
             await self.invalidate(is_partial=True)
 
     async def _follow_firewalls(self) -> None:
-        def check() -> float:
+        def check() -> tuple[bool, float]:
             started_s = time.thread_time()
             self._enforcer.check_firewalls()
-            return time.thread_time() - started_s
+            return self._resolver.notice_firewall(), time.thread_time() - started_s
 
         took_s = 0.0
         while True:
             await asyncio.sleep(max(FIREWALL_POLL_S, took_s * _FIREWALL_PAUSE_FACTOR))
             with contextlib.suppress(OSError):  # a plan reports that the namespace is unusable
-                took_s = await asyncio.to_thread(self._on_node, check)
+                has_firewall, took_s = await asyncio.to_thread(self._on_node, check)
+                if has_firewall:
+                    await self._obey_firewall()
+
+    async def _obey_firewall(self) -> None:
+        """Apply the last plan again, unless its published ports already ask the host's firewall."""
+        async with self._lock:
+            plan = self._plan
+            rules = self._enforcer.enforced
+            if plan is None or rules is None or rules.has_firewall:
+                return
+            try:
+                await self._apply_in_thread(plan)
+            except DriverError as error:
+                logger.warning(_REPAIR_FAILED, error)
 
     async def _watch_for_drift(self) -> None:
         """Repair external changes to the network as soon as the kernel reports them."""

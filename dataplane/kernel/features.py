@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dataplane.kernel.rules import ingress_rules, policy_rules
+from dataplane.kernel.rules import host_firewall_rules, ingress_rules, policy_rules
 from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nftables import Nft, NftError
 from dataplane.sidecar.privileges import HAPROXY, TLS_PROXY, user_id_of
@@ -34,6 +34,7 @@ def detect_features(nft: Nft, usable: KernelFeatures = _ALL) -> KernelFeatures:
         and _is_supported(nft, policy_rules.BRIDGE_PROBE),
         has_hash=usable.has_hash and _is_supported(nft, ingress_rules.HASH_PROBE),
         has_socket_match=usable.has_socket_match and _is_supported(nft, ingress_rules.SOCKET_PROBE),
+        has_dup=usable.has_dup and _is_supported(nft, host_firewall_rules.DUP_PROBE),
         timeouts_s=timeouts_s if has_timeouts else (),
     )
 

@@ -2,7 +2,7 @@
 
 Every object that the driver creates carries one of these identifiers, and the driver removes no
 others. Devices, nftables tables, routing tables, rules and firewall marks of other programs are
-never modified, except for the additions of `host.docker_rules`.
+never modified, except for the additions of `host.docker_rules` and `host.reinjection`.
 """
 
 from __future__ import annotations
@@ -93,6 +93,12 @@ NEEDS_FILTER_BIT = 0x80000000
 """Firewall mark bit that the flush guard sets in a packet, and the node's table clears."""
 NEEDS_EGRESS_BIT = 0x20000000
 """Like `NEEDS_FILTER_BIT`, for the table with the task's egress policy."""
+UNDECIDED_PRIORITY = "4857:1"
+"""The `meta priority` of a published port's first packet on its way through the host's firewall."""
+ADMITTED_PRIORITY = "4857:2"
+"""The `meta priority` of the copy of such a packet that the firewall has accepted."""
+REINJECTION_PRIORITY = 0x4857
+"""Priority of the tc filters on `lo` that return those copies to their interfaces."""
 PROXY_ROUTE_TABLE = 0x4858
 """ID of the routing table for replies to the HTTPS proxy, and the priority of its routing rule."""
 INSIDE_GROUP = 0x4857

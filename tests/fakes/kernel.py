@@ -8,5 +8,6 @@ MINIMAL_FEATURES = KernelFeatures(
     has_bridge_filter=False,
     has_hash=False,
     has_socket_match=False,
+    has_dup=False,
 )
 """The feature set of a kernel that meets only the minimum requirements."""

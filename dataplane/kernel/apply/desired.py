@@ -10,7 +10,7 @@ from pathlib import Path
 from dataplane.addressing import Address, Prefix
 from dataplane.kernel import ipv6
 from dataplane.kernel.apply.enforcer import forwarding_errors
-from dataplane.kernel.host import forwarding, forwarding6, policy_routing, tables
+from dataplane.kernel.host import firewalls, forwarding, forwarding6, policy_routing, tables
 from dataplane.kernel.host.uplink import device_mtu
 from dataplane.kernel.rules.nftables import Nft
 from dataplane.memo import Memo
@@ -30,6 +30,8 @@ class PlanResolver:
         self._memo = Memo()
         self._ipv6_obstacle: str | None = None
         """Why the kernel cannot run dual-stack networks, or "". None until a plan needs IPv6."""
+        self._has_firewall = False
+        """Whether the host has had input rules. It stays set, because a reload removes them."""
 
     def resolve(
         self, plan: NodePlan, known: NodeState | None, nft: Nft
@@ -44,7 +46,18 @@ class PlanResolver:
         desired, unsupported = self._supported_state(plan, _uplink_mtu(plan, known), nft)
         if desired.rules is not None and (sources := _routed_sources(known)):
             desired = replace(desired, rules=replace(desired.rules, routed_sources=sources))
+        if known is None or known.rules is None:
+            with forwarding_errors():
+                self.notice_firewall()
+        if desired.rules is not None and self._has_firewall:
+            desired = replace(desired, rules=replace(desired.rules, has_firewall=True))
         return desired, unsupported
+
+    def notice_firewall(self) -> bool:
+        """Look for the host's input rules, and return whether it has had any, or raise OSError."""
+        if not self._has_firewall and firewalls.has_input_filter():
+            self._has_firewall = True
+        return self._has_firewall
 
     def _supported_state(
         self, plan: NodePlan, mtu: int, nft: Nft

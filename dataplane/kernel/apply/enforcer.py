@@ -15,6 +15,7 @@ from dataplane.kernel.executor import Executor, OperationFailures
 from dataplane.kernel.host import firewalls, forwarding, forwarding6, policy_routing, tailscale
 from dataplane.kernel.host.docker_rules import DockerRules
 from dataplane.kernel.host.input_rules import rules_version
+from dataplane.kernel.host.reinjection import Reinjection
 from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.state import IngressRules, NodeState
 
@@ -31,6 +32,7 @@ class Enforcer:
         self._run_directory = run_directory
         self._guard = FlushGuard()
         self._docker = DockerRules()
+        self._reinjection = Reinjection()
         self.is_firewall_blocking = False
         """The result of the last `check_firewalls`."""
         self._harmless_firewalls: object = None
@@ -62,6 +64,9 @@ class Enforcer:
             self.enforced = None  # the host may have masqueraded connections without our rules
         failures = executor.execute(todo)
         self._guard.update()
+        has_firewall = desired.rules is not None and desired.rules.has_firewall
+        if found.was_read or desired.rules is None or (has_firewall and todo):
+            self._reinjection.set_needed(is_needed=has_firewall)
         if found.was_read or found.state.base != desired.base:
             try:
                 policy_routing.reconcile(desired.rules)
@@ -85,6 +90,7 @@ class Enforcer:
         Harmless firewalls are read again only after the rules or the interfaces have changed, or
         after `forget_firewalls`. This may run concurrently with `execute`.
         """
+        self._reinjection.repair()
         pool = None if (rules := self.enforced) is None else rules.base.pool
         inputs = _firewall_inputs(pool)
         if inputs == self._harmless_firewalls:

@@ -100,6 +100,22 @@ def find_conflicts() -> list[str]:
     return list(dict.fromkeys(found))
 
 
+def has_input_filter() -> bool:
+    """Return whether another program has a chain on the input hook, even an empty one.
+
+    Raises:
+        OSError: If the netlink query fails.
+    """
+    if any(map(iptables.has_legacy_table, _VERSIONS.values())):
+        return True
+    with Channel(NETLINK_NETFILTER) as channel:
+        tables = dumps.read_table_names(channel.dump(dumps.list_tables()))
+        if all(it.startswith(TABLE) for it in tables):  # the node may have thousands of chains
+            return False
+        chains = dumps.read_all_chains(channel.dump(dumps.list_chains()))
+    return any(it.is_input and not it.table.startswith(TABLE) for it in chains)
+
+
 def legacy_conflicts(rules: str, family: int = AF_INET, *, is_member: bool = False) -> list[str]:
     """Return a message with a fix if the legacy iptables rules drop forwarded packets.
 
@@ -189,7 +205,7 @@ def _for_each_match(command: str) -> str:
 def _finding(owner: str, remedy: str) -> str:
     return (
         f"{owner} drops forwarded packets, so published ports and outbound connections from "
-        "tasks may fail. This command opens all published ports, whatever the firewall's input "
-        "rules say; the label hivewire.port.PORT.from restricts one. Unless you use ufw or "
-        f"firewalld, make the same change in your saved rules. As root: {remedy}"
+        "tasks may fail. This command allows both, and leaves it to the firewall's input rules "
+        "who may connect to a published port. Unless you use ufw or firewalld, make the same "
+        f"change in your saved rules. As root: {remedy}"
     )

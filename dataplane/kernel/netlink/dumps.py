@@ -39,7 +39,7 @@ _NFTA_DATA_VERDICT, _NFTA_VERDICT_CODE, _NFTA_VERDICT_CHAIN = 2, 1, 2
 _NFTA_EXTENSION_NAME = 1
 _NFT_GETSETELEM = (10 << 8) | 13
 _NFTA_SET_ELEM_LIST_TABLE, _NFTA_SET_ELEM_LIST_SET, _NFTA_SET_ELEM_LIST_ELEMENTS = 1, 2, 3
-_NF_INET_FORWARD = 2
+_NF_INET_LOCAL_IN, _NF_INET_FORWARD = 1, 2
 _NF_DROP = 0
 _VERDICTS = {_NF_DROP: "DROP", 1: "ACCEPT", -5: "RETURN"}
 FAMILY_NAMES = {1: "inet", 2: "ip"}
@@ -120,6 +120,8 @@ class Chain:
     """Whether this is a base chain on the forward hook that processes IP packets."""
     is_drop: bool = False
     """Whether the chain's default policy is `drop`."""
+    is_input: bool = False
+    """Like `is_forward`, for the input hook."""
 
     @property
     def family_name(self) -> str:
@@ -317,14 +319,16 @@ def read_all_chains(dump: Iterable[Received]) -> list[Chain]:
     for received in dump:
         (family, _), attributes = _split(_NFGENMSG, received.body)
         hook = unpack_attributes(attributes.get(_NFTA_CHAIN_HOOK, b""))
+        hook_number = int.from_bytes(hook.get(_NFTA_HOOK_HOOKNUM, b""), "big")
+        is_ip = family in {*FAMILY_NAMES, rt.AF_INET6}
         policy = attributes.get(_NFTA_CHAIN_POLICY)
         found.append(
             Chain(
                 family,
                 text(attributes.get(_NFTA_CHAIN_TABLE, b"")),
                 text(attributes.get(_NFTA_CHAIN_NAME, b"")),
-                is_forward=family in {*FAMILY_NAMES, rt.AF_INET6}
-                and int.from_bytes(hook.get(_NFTA_HOOK_HOOKNUM, b""), "big") == _NF_INET_FORWARD,
+                is_forward=is_ip and hook_number == _NF_INET_FORWARD,
+                is_input=is_ip and hook_number == _NF_INET_LOCAL_IN,
                 is_drop=policy is not None and int.from_bytes(policy, "big") == _NF_DROP,
             )
         )

@@ -5,7 +5,8 @@ or across the ingress VXLAN, and keeps the client's source address. Its first pa
 rules:
 
 1. The chain `prerouting_nat` (`_hooks`) looks up the protocol and port in the map `ports`.
-2. The port's own chain (`_target`) selects the next backend, and rewrites the destination.
+2. The port's own chain (`_target`) selects the next backend, and rewrites the destination. On a
+   host with a firewall, it first asks that (`host_firewall_rules`).
 3. The kernel routes the packet to the backend's node, where `_MARKING` records the entry node.
 
 `render` prepares the tables' contents. `build` then creates the tables, `full` replaces them, and
@@ -69,7 +70,14 @@ from dataplane.kernel.names import (
     TABLE,
     port_chain,
 )
-from dataplane.kernel.rules import access_rules, filter_rules, nft, shadow_rules, snat_rules
+from dataplane.kernel.rules import (
+    access_rules,
+    filter_rules,
+    host_firewall_rules,
+    nft,
+    shadow_rules,
+    snat_rules,
+)
 from dataplane.kernel.rules.family import IPV4, Family, node_families
 from dataplane.kernel.rules.filter_rules import (
     FROM_OUTSIDE,
@@ -135,6 +143,8 @@ class KernelFeatures:
     """Whether nftables has `jhash` (CONFIG_NFT_HASH). If not, sticky ports use round robin."""
     has_socket_match: bool = True
     """Whether nftables has `socket` (CONFIG_NFT_SOCKET). If not, user IDs identify the proxies."""
+    has_dup: bool = True
+    """Whether nftables has `dup` (CONFIG_NFT_DUP_IPV4). See `host_firewall_rules`."""
     timeouts_s: tuple[tuple[str, int], ...] = ()
     """The host's conntrack TCP timeouts from sysctl, as sorted (TCP state, seconds) pairs.
 
@@ -168,6 +178,14 @@ class Rendered:
     """The contents of the table of `shadow_rules`."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Host:
+    """The facts about the host on which the rules of each published port depend."""
+
+    kernel: KernelFeatures
+    has_firewall: bool
+
+
 def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None) -> Rendered:
     """Compute the load-balancing targets and the content digest of the node's nftables tables.
 
@@ -178,8 +196,9 @@ def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None
 
 
 def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered:
+    host = _Host(kernel, rules.has_firewall)
     targets = {
-        family: tuple(filter(None, memo.map(family, _target, rules.ports, kernel, family)))
+        family: tuple(filter(None, memo.map(family, _target, rules.ports, host, family)))
         for family in node_families(rules.base)
     }
     # The packet filter refers to no other ports.
@@ -205,7 +224,7 @@ def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
     return nft.digest(example, peers + shared)
 
 
-def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.Target | None:
+def _target(port: PublishedPort, host: _Host, family: Family) -> nft.Target | None:
     """Return the load balancer of one published port, or None if it needs no rule in `family`.
 
     For TCP port 8080 with two backends, the key is `tcp . 8080`, and `nft.Target.rules` writes:
@@ -218,9 +237,12 @@ def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.
     # that this port leaves to the host's programs.
     if (port.access.addresses or port.reserved) and not port.backends:
         return None
-    has_syn_timeout = kernel.has_timeouts and port.protocol == Protocol.TCP
+    has_syn_timeout = host.kernel.has_timeouts and port.protocol == Protocol.TCP
     syn_timeout = f"{nft.LIMIT_UNANSWERED} " if has_syn_timeout else ""
-    is_sticky = port.balancing.is_sticky and kernel.has_hash and len(port.backends) > 1
+    is_sticky = port.balancing.is_sticky and host.kernel.has_hash and len(port.backends) > 1
+    guard = access_rules.guard(port.access, family, port.reserved)
+    if host.has_firewall and port.follows_firewall:
+        guard += (host_firewall_rules.ASK,)
     return nft.Target(
         chain=port_chain(port.protocol, port.port),
         key=f"{port.protocol} . {port.port}",
@@ -229,7 +251,7 @@ def _target(port: PublishedPort, kernel: KernelFeatures, family: Family) -> nft.
         may_be_datagrams=port.protocol is Protocol.UDP,
         hashed=f"{family.ip} saddr",
         buckets=bucket_table(tuple(b.address for b in port.backends)) if is_sticky else (),
-        guard=access_rules.guard(port.access, family, port.reserved),
+        guard=guard,
     )
 
 
@@ -294,6 +316,11 @@ def _tables(
                 *(nft.timeout_block(kernel.timeouts_s, family.ip) if kernel.has_timeouts else ()),
                 *_set_blocks(_sets(family), _elements(rules, family)),
                 *access_rules.blocks(),
+                *(
+                    host_firewall_rules.blocks(family, has_dup=kernel.has_dup)
+                    if rules.has_firewall
+                    else ()
+                ),
                 *nft.balancer_blocks(_balancer(family), targets[family], rotation),
                 *_hooks(rules, family, kernel),
             ],
@@ -317,7 +344,7 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
     Args:
         before: The installed contents.
         after: The desired contents. The node-wide settings (`Base`), such as the node's address and
-            MTU, must be the same as in `before`.
+            MTU, and `has_firewall` must be the same as in `before`.
         rotation: Offset of the backend at which each rewritten round robin starts.
     """
     old, new = before.rules, after.rules

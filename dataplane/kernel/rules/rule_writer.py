@@ -33,6 +33,7 @@ from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.kernel.rules.nft import TARGETS_MAX, Target, delete_table
 from dataplane.kernel.rules.nftables import Nft, NftError, release_memory
 from dataplane.memo import Memo
+from dataplane.state import IngressRules
 
 _LARGE_TARGETS = 64
 """Number of targets from which a table counts as large, and uses fewer threads to save memory."""
@@ -127,7 +128,7 @@ class RuleWriter:
         before = self._rules
         rotation = self._random_rotation()
         difference: tuple[str, ...] = ()
-        if operation.before is not None and operation.before.base == operation.after.base:
+        if operation.before is not None and _is_incremental(operation.before, operation.after):
             if before is None or before.rules != operation.before:
                 before = ingress_rules.render(operation.before, self._kernel)
             difference = ingress_rules.delta(before, after, rotation)
@@ -219,6 +220,10 @@ class RuleWriter:
             has_ipv6=IPV6 in after.targets,
             is_sandbox=True,
         )
+
+
+def _is_incremental(before: IngressRules, after: IngressRules) -> bool:
+    return (before.base, before.has_firewall) == (after.base, after.has_firewall)
 
 
 def _with_flow_table(update: _TableUpdate, transactions: _Transactions) -> _Transactions:
