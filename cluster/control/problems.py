@@ -22,6 +22,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from cluster.control.problem_rules.causes import with_causes
+from cluster.control.problem_rules.firewalls import firewall_problems
 from cluster.control.problem_rules.nodes import (
     ingress_problems,
     local_problems,
@@ -60,6 +61,7 @@ def find_problems(
     if of_services:
         for service in snapshot.services.values():
             found += service_problems(service, snapshot, seen, unreachable)
+        found += firewall_problems(snapshot, seen)
         if not seen.is_partial:
             found += hostname_problems(snapshot)
             found += unmounted_volume_problems(snapshot)

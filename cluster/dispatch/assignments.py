@@ -119,7 +119,13 @@ def _placeholder_service(task: Task) -> ServiceInfo:
     """Return a placeholder service for a standalone container, whose name resolves only to it."""
     ports = guest_ports(task)
     endpoint = Endpoint(ports, allocation=task.allocation) if ports else Endpoint()
-    return ServiceInfo(task.service, task.service_name, EndpointMode.DNSRR, endpoint)
+    return ServiceInfo(
+        task.service,
+        task.service_name,
+        EndpointMode.DNSRR,
+        endpoint,
+        follows_firewall=task.follows_firewall,
+    )
 
 
 def _files(tasks: Iterable[Task], view: SnapshotView, node: NodeId) -> dict[FileId, FileContent]:

@@ -221,4 +221,5 @@ def _service_info(service: Service, names: Mapping[str, str]) -> ServiceInfo:
         ),
         policy=access_policy(service.spec, names),
         has_one_replica=not service.spec.mode.is_global and service.spec.replicas <= 1,
+        follows_firewall=service.follows_firewall,
     )

@@ -117,7 +117,8 @@ def build_records(
     gateway = gateway_address(task, networks, subnet)
     if gateway is None:
         return
-    for number, record in enumerate(_with_ports(replace(bare, gateway_address=gateway), service)):
+    bare = replace(bare, gateway_address=gateway, follows_firewall=service.follows_firewall)
+    for number, record in enumerate(_with_ports(bare, service)):
         yield RecordKey(INGRESS_SCOPE, f"{task.id}.{number}" if number else task.id), record
 
 

@@ -132,6 +132,8 @@ class EndpointRecord:
     traffic: TrafficSettings = TrafficSettings()
     access: Access = OPEN
     """The restrictions of all `ports`. Ports with other restrictions are in other records."""
+    follows_firewall: bool = False
+    """Whether the input rules of each node apply to `ports`."""
     serves_ipv6: bool = False
     """Whether clients may be sent to the task over IPv6 (see `cluster.agent.endpoints.dual_stack`).
 
@@ -197,6 +199,7 @@ class _Body(msgspec.Struct, array_like=True):
     is_guest: bool = False
     traffic: TrafficSettings = TrafficSettings()
     access: tuple[_Networks, _Networks] | None = None
+    follows_firewall: bool = False
 
 
 _T = TypeVar("_T")
@@ -281,6 +284,7 @@ def encode_body(record: EndpointRecord) -> bytes:
             traffic=record.traffic,
             is_guest=record.is_guest,
             access=_pack_access(record.access),
+            follows_firewall=record.follows_firewall,
         )
     )
 
@@ -338,6 +342,7 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
         traffic=wire.traffic,
         is_guest=wire.is_guest,
         access=OPEN if wire.access is None else Access(*map(_unpack_networks, wire.access)),
+        follows_firewall=wire.follows_firewall,
     )
 
 

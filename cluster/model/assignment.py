@@ -40,6 +40,8 @@ class ServiceInfo:
     """The callers that the service admits, or None if it admits all."""
     has_one_replica: bool = False
     """Whether the service declares at most one replica. Its tasks may still overlap."""
+    follows_firewall: bool = False
+    """Whether the nodes' input rules apply to the service's published ports."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,6 +36,8 @@ class FaultKind(StrEnum):
     TASK_NETWORK_FAILED = "task-network-failed"
     SIDECAR_FAILED = "sidecar-failed"
     FIREWALL_BLOCKS = "firewall-blocks"
+    PORTS_DENIED = "ports-denied"
+    """No problem by itself. See `cluster.state.firewall`."""
     PORT_TAKEN = "port-taken"
     ADDRESS_HOOK_FAILED = "address-hook-failed"
     ADDRESS_HELD = "address-held"
@@ -88,6 +90,8 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
+        if self is FaultKind.PORTS_DENIED:
+            return Since(4, "reports of denied ports")
         if self in STORAGE_FAULTS or self is FaultKind.PATH_NOT_MOUNTED:
             return Since(3, "reports of storage faults")
         if self is FaultKind.FIREWALL_BLOCKS:

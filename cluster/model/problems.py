@@ -172,6 +172,26 @@ KINDS: Mapping[str, tuple[Severity, str, str]] = {
             "firewall"
         ),
     ),
+    FaultKind.PORTS_DENIED: (Severity.OK, "", ""),
+    "port-closed": (
+        WARNING,
+        "has port {port}, whose {clients} the firewall of {nodes} denies",
+        (
+            "To open the port, run `{command}` on {nodes}. To keep it private, allow it there for "
+            "certain clients only, or publish it at 127.0.0.1"
+        ),
+    ),
+    "firewall-bypassed": (
+        WARNING,
+        (
+            "has port {port}, which was deployed before 0.7.0 and is open to all clients, although "
+            "the firewall of {nodes} denies them"
+        ),
+        (
+            "If the port is public, first run `{command}` on {nodes}. Once all nodes are upgraded, "
+            "{deploy}, which makes it follow the firewall"
+        ),
+    ),
     FaultKind.PORT_TAKEN: (
         WARNING,
         "does not serve published port {subject}, because it cannot bind the port on the host",

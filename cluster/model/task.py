@@ -13,7 +13,7 @@ from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, new_id
 from cluster.model.labels import READINESS, ServiceSettings
 from cluster.model.protocol_level import Since, without_newer_fields
-from cluster.model.service import PortSpec, TaskSpec
+from cluster.model.service import HOST_FIREWALLS, PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
 from cluster.model.syntax.text import printable
 from cluster.model.task_data import FOUND_DATA, NO_DATA, TaskData, sanitized
@@ -364,6 +364,8 @@ class Task:
     """The data of the replica's earlier tasks, and the accepted part of `status.data`."""
     is_data_reviewed: Annotated[bool, FOUND_DATA] = False
     """Whether the managers have decided on `status.data`, even if they have accepted none of it."""
+    follows_firewall: Annotated[bool, HOST_FIREWALLS] = False
+    """Whether the nodes' input rules apply to the ports of a standalone container or guest."""
 
 
 def restart_count(task: Task) -> int:

@@ -147,6 +147,8 @@ class ServicePlanner:
             if contents or _replaces_tasks(stored, self._completions.compared(desired)):
                 self.restarted.add(name)
         lines += draft.change.differences
+        if result.flag("ClosesPorts"):
+            lines.append("published ports are closed to the clients that a firewall denies")
         if name in self.restarted and name in self._completions.one_off_tasks:
             lines.append("runs again, although it has completed")
         elif name not in self.restarted and (warning := self._completions.outage(name)):

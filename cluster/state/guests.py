@@ -114,6 +114,7 @@ def merged_guest(snapshot: Snapshot, task: Task, index: int) -> Task:
         guest=task.guest,
         allocation=index,  # the records with the new ports and restrictions supersede the old ones
         host_ports=task.host_ports,
+        follows_firewall=task.follows_firewall,
         is_removed_at_end=task.is_removed_at_end,
         attachments=tuple(
             replace(attachment, aliases=task.spec.networks[0].aliases)

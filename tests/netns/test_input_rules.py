@@ -9,16 +9,14 @@ from ipaddress import ip_address
 
 import pytest
 
+from dataplane.firewall import Admitted, DeniedPorts
 from dataplane.kernel import netns
 from dataplane.kernel.host.input_rules import find_denied
 from tests.support.prerequisites import TUN, program, requires
 
 pytestmark = requires(TUN, program("nft"), program("iptables"), program("ip"))
-PROBES = {
-    (ip_address(address), protocol, port)
-    for address in ("192.0.2.1", "2001:db8::1")
-    for protocol, port in (("tcp", 80), ("tcp", 81), ("udp", 81))
-}
+ADDRESSES = (ip_address("192.0.2.1"), ip_address("2001:db8::1"))
+PORTS = (("tcp", 80), ("tcp", 81), ("udp", 81))
 UFW = """
     for t in iptables-nft ip6tables-nft; do
         $t -P INPUT DROP; $t -N user; $t -A INPUT -i lo -j ACCEPT
@@ -44,17 +42,26 @@ ONE_RULE = (
 )
 
 
-def denied(script: str) -> set[tuple[int, str, int]]:
-    def check() -> set[tuple[int, str, int]]:
+def report(script: str) -> list[DeniedPorts]:
+    def check() -> list[DeniedPorts]:
         subprocess.run(["sh", "-ec", script], check=True)
         with suppress(PermissionError):  # run ahead of the kernel's work queues
             os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
         before = subprocess.check_output(["nft", "list", "ruleset"])
-        found = find_denied(PROBES, "eth0", ["lo", "eth0", "eth1"])
+        found = find_denied(ADDRESSES, "eth0", ["lo", "eth0", "eth1"])
         assert subprocess.check_output(["nft", "list", "ruleset"]) == before
-        return {(address.version, protocol, port) for address, protocol, port in found}
+        return found
 
     return netns.run_in_new_namespace(check)
+
+
+def denied(script: str) -> set[tuple[int, str, int]]:
+    return {(it.version, *port) for it in report(script) for port in PORTS if it.contains(*port)}
+
+
+def tcp_over_ipv4(script: str) -> dict[Admitted, tuple[tuple[int, int], ...]]:
+    found = (it for it in report(script) if (it.version, it.protocol) == (4, "tcp"))
+    return {it.admitted: it.ranges for it in found}
 
 
 @pytest.mark.parametrize(
@@ -79,3 +86,35 @@ def test_rules_are_copied_although_a_comment_is_not_utf8() -> None:
 def test_rules_that_cannot_be_copied_give_no_result() -> None:
     with pytest.raises(OSError, match=r"nft: .*eth2"):
         denied(ZONES.replace("eth1", "eth2"))
+
+
+def test_ports_that_certain_clients_may_use_are_told_apart() -> None:
+    listed = """
+        iptables-nft -A user -s 172.16.0.0/24 -p tcp --dport 5432 -j ACCEPT
+        iptables-nft -A user -i eth1 -p tcp --dport 6000:6010 -j ACCEPT
+        iptables-nft -I user -p tcp --dport 23 -j DROP
+    """
+    assert tcp_over_ipv4(UFW.replace("$t -A user -i eth1 -j ACCEPT;", "") + listed) == {
+        Admitted.NOBODY: ((23, 23),),
+        Admitted.TRUSTED: ((1, 21), (24, 79), (81, 5431), (5433, 5999), (6011, 65535)),
+        Admitted.LISTED: ((5432, 5432), (6000, 6010)),
+    }
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "iptables-nft -P INPUT DROP; iptables-nft -A INPUT -m limit --limit 1/min -j ACCEPT",
+        ONE_RULE.replace("tcp dport 80", "limit rate over 1/minute") % "input",
+    ],
+)
+def test_rate_limit_denies_no_port(script: str) -> None:
+    assert report(script) == []
+
+
+@pytest.mark.parametrize(
+    "script", [UFW, UFW.replace("-nft", "-legacy"), ZONES], ids=["iptables", "legacy", "nftables"]
+)
+def test_suggested_commands_open_the_port(script: str) -> None:
+    commands = {it.opening_command(81).removeprefix("sudo ") for it in report(script)}
+    assert denied("\n".join((script, *commands))) == set()

@@ -77,6 +77,8 @@ async def test_running_tasks_adapt_to_nat_and_keep_their_connections(short_path:
         drop_above(made, 1404)
         await transfer_on_each_path(made)
         await transfer(near, SubnetPair(SUBNET, SUBNET6).to_ipv6(WEB[1].address), TCP_PORT)
+        await node.request(b"invalidate\n")
+        await node.apply(plan)  # the driver notices the new input chain
         await node.kill()
         await node.start()
         assert await node.apply(plan) == 0, "a restarted driver finds nothing to change"

@@ -137,6 +137,7 @@ class World:
                         for r in self.backends
                     ),
                     is_dual_stack=self.is_dual_stack,
+                    follows_firewall=True,
                 )
                 for protocol, published, target in self.ports
             ),

@@ -22,6 +22,7 @@ EXCEPTIONS = {
     "cluster.images.transfer.tar_file": "open_untrusted",
     "cluster.runtime.shim.bundle": "_translated",
     "cluster.volumes.store": "_mounted",
+    "dataplane.kernel.host.input_rules": "_nft_chains",
     "dataplane.kernel.rules.rule_writer": "_write",
     # Status messages that are codes in the format (see `formats/test_frozen_texts.py`).
     "cluster.agent.tasks.local_task": "has_completed",

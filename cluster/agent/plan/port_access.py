@@ -38,6 +38,8 @@ class Statement:
     access: Access
     backend: Address | None = None
     """The gateway address of the task that the statement comes with, if any."""
+    follows_firewall: bool = False
+    """Whether the host's input rules apply. A service never returns from True to False."""
 
 
 def announced(endpoints: Iterable[Endpoint], resolved: ResolvedEndpoints) -> list[Statement]:
@@ -49,6 +51,7 @@ def announced(endpoints: Iterable[Endpoint], resolved: ResolvedEndpoints) -> lis
             record.service_allocation,
             record.access,
             record.gateway_address,
+            record.follows_firewall,
         )
         for record in (endpoint.record for endpoint in endpoints)
         for port in record.ports
@@ -61,7 +64,13 @@ def assigned(service: ServiceInfo) -> Iterator[Statement]:
     for port in service.endpoint.ports:
         if port.mode is PublishMode.INGRESS:
             key = (port.protocol, port.published_port)
-            yield Statement(key, service.id, service.endpoint.allocation, port.access)
+            yield Statement(
+                key,
+                service.id,
+                service.endpoint.allocation,
+                port.access,
+                follows_firewall=service.follows_firewall,
+            )
 
 
 def in_host_mode(
@@ -69,13 +78,16 @@ def in_host_mode(
 ) -> Iterator[Statement]:
     """Yield the statements of the host-mode ports of a local task with this gateway address."""
     allocation = 0 if service is None else service.endpoint.allocation
+    follows_firewall = service is None or service.follows_firewall
     for port in task.host_ports or ():
         key = (port.protocol, port.published_port)
-        yield Statement(key, task.service, allocation, port.access, address)
+        yield Statement(key, task.service, allocation, port.access, address, follows_firewall)
 
 
 def restricted(port: PublishedPort, statements: Collection[Statement]) -> PublishedPort:
     """Return a port with the restriction that the statements about it give it."""
+    if any(it.follows_firewall for it in statements):
+        port = replace(port, follows_firewall=True)
     if not any(it.access.is_restricted for it in statements):
         return port
     latest = {it.service: it for it in sorted(statements, key=_age)}

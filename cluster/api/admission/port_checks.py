@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cluster.control.constraints import meets
 from cluster.model.access import LOOSENED_WARNING, loosened
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.faults import Fault
 from cluster.model.https import settings as https
-from cluster.model.label_names import HTTPS_LABEL
+from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
-from cluster.model.port_labels import FROM
-from cluster.model.service import ServiceSpec, publishes_sctp
+from cluster.model.port_labels import ADDRESS, FROM, port_label
+from cluster.model.service import PortSpec, PublishMode, ServiceSpec, publishes_sctp
+from cluster.model.standalone import PortRequest
+from cluster.state import firewall
+from cluster.state.firewall import Reports
 from cluster.state.guests import displaced_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
-from dataplane.access import IPV4, IPV6, Access, of_family
+from dataplane.access import IPV4, IPV6, Access, of_family, shortened
 
 _ENABLE_IPV6 = "run `hivewire swarm update --ipv6-clients`"
 
@@ -46,12 +52,37 @@ def check_reachable(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapsh
         )
 
 
+def check_addresses_are_kept(current: ServiceSpec, new: ServiceSpec) -> None:
+    """Check that an update leaves a stack's ports bound to their addresses.
+
+    `docker stack deploy` drops the address of `127.0.0.1:5432:5432`, and the request does not show
+    that. Call this only for a request that may come from that command.
+
+    Raises:
+        FailedPreconditionError: If a port that had addresses is published without any.
+    """
+    if STACK_LABEL not in current.labels:
+        return
+    unbound = {it.published_port for it in new.ports if not it.access.addresses}
+    for port in current.ports:
+        if port.access.addresses and port.published_port in unbound:
+            label = port_label(port.published_port, ADDRESS)
+            addresses = ",".join(shortened(port.access.addresses))
+            raise FailedPreconditionError(
+                f"port {port.published_port} of {current.name} is bound to {addresses}, but the "
+                "request has no address, as `docker stack deploy` sends none. Use `hivewire stack "
+                f"deploy`, or set the service label (deploy.labels) {label}={addresses}. To serve "
+                "the port at all addresses, set it to 0.0.0.0/0,::/0"
+            )
+
+
 def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> list[str]:
     """Warn about restrictions that replacing `old` loosens, and about ports served only in part."""
     warnings = [
         f"{subject} {LOOSENED_WARNING}" for subject in (() if old is None else loosened(old, spec))
     ]
     warnings += displaced_ports(snapshot, spec.ports)
+    warnings += _firewall_warnings(spec, snapshot)
     if spec.https is not None:
         warnings += (
             f"{in_use}, which receives that node's requests for this service's hostnames"
@@ -66,6 +97,46 @@ def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot
     nodes = _eligible(spec, snapshot) if publishes_sctp(spec) else []
     if without := sorted(node_name(it) for it in nodes if not it.description.has_sctp):
         warnings.append(f"no tasks will be started on {', '.join(without)}: {SCTP_NEEDS}")
+    return warnings
+
+
+def container_port_warnings(
+    requests: Iterable[PortRequest], hostname: str, faults: tuple[Fault, ...]
+) -> list[str]:
+    """Warn about the ports of a new container that its node's firewall closes."""
+    numbered = (it for it in requests if it.first == it.last)
+    ports = (
+        PortSpec(port.protocol, port.target_port, port.first, access=Access(port.addresses))
+        for port in numbered
+    )
+    return _closed_port_warnings(ports, {hostname: faults})
+
+
+def _closed_port_warnings(ports: Iterable[PortSpec], reports: Reports) -> list[str]:
+    """Name the command that opens each of the ports that the nodes' firewalls close."""
+    return [
+        f"the firewall of {denial.nodes} denies the {denial.clients} of port {denial.port}. To "
+        f"open it, run `{denial.command}` there"
+        for port in ports
+        for denial in firewall.closed(port, reports)
+    ]
+
+
+def _firewall_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
+    current = next((it for it in snapshot.services.values() if it.spec.name == spec.name), None)
+    ports = firewall.https_ports(spec)
+    if firewall.follows_firewall(current, spec):
+        ports += spec.ports
+    if not ports:
+        return []
+    warnings: list[str] = []
+    for mode, nodes in (
+        (PublishMode.INGRESS, snapshot.nodes.values()),
+        (PublishMode.HOST, _eligible(spec, snapshot)),
+    ):
+        reports = {node_name(it): it.description.faults for it in nodes}
+        in_mode = (it for it in ports if it.mode is mode)
+        warnings += _closed_port_warnings(in_mode, reports)
     return warnings
 
 

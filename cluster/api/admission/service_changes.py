@@ -53,6 +53,7 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.label_names import SCHEDULE_LABEL
 from cluster.model.service import (
+    HOST_FIREWALLS,
     Service,
     ServiceSpec,
     UpdateState,
@@ -63,6 +64,7 @@ from cluster.model.service import (
 )
 from cluster.model.volume import exclusive_sources
 from cluster.state.changes import ABSENT, PutService
+from cluster.state.firewall import follows_firewall
 from cluster.state.ports import check_ingress
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
@@ -88,7 +90,12 @@ def create_change(
     spec = with_local_image(_resolve(requested.spec, snapshot), snapshot, images)
     spec = _with_auth(spec, auth or _parent_auth(spec, snapshot))
     check_spec(spec, requested.id, snapshot, now)
-    service = Service(id=requested.id, spec=spec, meta=Meta(created_at=now, updated_at=now))
+    service = Service(
+        id=requested.id,
+        spec=spec,
+        meta=Meta(created_at=now, updated_at=now),
+        follows_firewall=snapshot.level >= HOST_FIREWALLS.level,
+    )
     check_bound_data(service, snapshot)
     return PutService(service, expect=ABSENT)
 
@@ -144,6 +151,7 @@ def update_change(
         rebalance=None,
         update_status=_requested_rollback(now) if has_rollout else None,
         meta=replace(service.meta, updated_at=now),
+        follows_firewall=snapshot.level >= HOST_FIREWALLS.level and follows_firewall(service, spec),
     )
     check_bound_data(changed, snapshot, is_rollback=body is None)
     return PutService(changed, expect=service.meta.version)

@@ -54,7 +54,10 @@ def worker_snapshot(
     remote: dict[TaskId, Task] = {}
     endpoints: dict[ServiceId, Endpoint] = {}
     traffic = defaultdict[ServiceId, TrafficSettings](TrafficSettings)
+    following = {key for key, it in assignment.services.items() if it.follows_firewall}
     for scope, owner, record in records:
+        if record.follows_firewall:
+            following.add(record.service)
         traffic[record.service] = record.traffic
         task = remote.get(record.task) or _task(owner, record)
         remote[task.id] = _attached(task, NetworkId(scope), record)
@@ -82,6 +85,7 @@ def worker_snapshot(
                 key,
                 _spec(group.values(), names.get(key), traffic[key]),
                 endpoint=endpoints.get(key),
+                follows_firewall=key in following,
             )
             for key, group in tasks.by_service.items()
             if TaskId(key) not in group  # skip standalone containers

@@ -16,6 +16,7 @@ from cluster.api.admission import retired_secrets
 from cluster.api.admission.egress_checks import running_task_warnings
 from cluster.api.admission.ineffective_settings import check_effects
 from cluster.api.admission.moved_tags import check_moved_tag
+from cluster.api.admission.port_checks import check_addresses_are_kept
 from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -103,6 +104,8 @@ class ServiceRequest:
         retired_secrets.check_versions(snapshot, change.service)
         if not self.is_edit:
             retired_secrets.check_switch(snapshot, change.service, self.committed or snapshot)
+        if stored is not None and not (self.is_edit or self.peers):
+            check_addresses_are_kept(stored.spec, change.service.spec)
         if not (self.is_edit or self.is_image_requested):
             check_moved_tag(change.service, snapshot, self.peers)
         return change

@@ -42,6 +42,7 @@ from cluster.api.swarm.secrets_configs import new_file
 from cluster.api.swarm.service_admission import ServiceRequest, Update, admit_service
 from cluster.control.constraints import meets
 from cluster.control.forecast import ROUNDS_MAX, Forecast
+from cluster.control.problem_rules.firewalls import bypasses_firewall
 from cluster.model.container import MountKind, is_engine_socket
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.ids import NodeId, ServiceId
@@ -74,8 +75,9 @@ async def run_trial(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     accepted service, it has the fields of a dry run: the `Spec` that would be stored, `Warnings`,
     `StopsParent` and `LoosensAccess`. It also has the `Nodes` that its tasks may get, the
     `BindSources` that they need, and why a task would be `Unplaced`, with its `Reason`. It
-    `HasOtherLogin` if its stored credentials are not those of the step, and `IsImageLocal` if its
-    image was loaded or built.
+    `HasOtherLogin` if its stored credentials are not those of the step, `IsImageLocal` if its image
+    was loaded or built, and `ClosesPorts` if even an equal spec would make its ports follow a
+    firewall that denies them.
     """
     body = Fields(await read_body_untrusted(request.clone(client_max_size=TRIAL_BYTES_MAX)))
     images = await read_local_names(backend.images)
@@ -187,7 +189,9 @@ async def _try_service(
         "",
         service.spec.task.registry_auth,
     )
-    if service is not None and view == spec_view(service.spec):
+    closes_ports = service is not None and bypasses_firewall(service, snapshot)
+    result["ClosesPorts"] = closes_ports and change.service.follows_firewall
+    if service is not None and view == spec_view(service.spec) and not result["ClosesPorts"]:
         return service.id, result  # the client will send no update
     check_spec(spec, change.service.id, _without_updates(snapshot, before), backend.now())
     admission = await admit_service(backend, request, snapshot, is_dry_run=True)

@@ -31,7 +31,7 @@ from cluster.model.errors import (
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, is_id, is_same_name
 from cluster.model.network import Network
 from cluster.model.node import Availability
-from cluster.model.service import NetworkAttachmentSpec, TaskSpec
+from cluster.model.service import HOST_FIREWALLS, NetworkAttachmentSpec, TaskSpec
 from cluster.model.standalone import ContainerRestart, ContainerSettings, RestartMode
 from cluster.model.task import Task, TaskState, TaskStatus, container_id, is_ended, is_standalone
 from cluster.state.changes import (
@@ -240,6 +240,7 @@ def _new_container(snapshot: Snapshot, node: NodeId, request: CreateContainer, n
     if request.settings.ports:
         _check_can_publish(snapshot, task.spec)
         _check_port_count(_containers_of(snapshot, node), len(request.settings.ports))
+        task = replace(task, follows_firewall=snapshot.level >= HOST_FIREWALLS.level)
     return replace(task, container=request.settings)
 
 

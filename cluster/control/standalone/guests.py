@@ -36,7 +36,7 @@ from cluster.model.errors import (
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.labels import reject_service_labels
 from cluster.model.port_labels import split_port_label
-from cluster.model.service import NetworkAttachmentSpec, PortSpec, TaskSpec
+from cluster.model.service import HOST_FIREWALLS, NetworkAttachmentSpec, PortSpec, TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec, check_guest
 from cluster.model.task import Task, TaskState, guest_state
 from cluster.state.changes import Change, PutGuest
@@ -109,6 +109,8 @@ def decide(
     revision = 1 if task.guest is None else task.guest.revision + 1
     guest = structs.replace(request.guest, ports=ports, revision=revision)
     task = replace(task, spec=spec, guest=guest, is_removed_at_end=request.is_removed_at_end)
+    if ports and snapshot.level >= HOST_FIREWALLS.level:
+        task = replace(task, follows_firewall=True)
     return [PutGuest(replace(task, desired_state=TaskState.RUNNING))]
 
 

@@ -111,7 +111,7 @@ class HostSystem(Protocol):
         device: str,
         board: FaultBoard,
     ) -> None:
-        """Keep a fault on `board` while the firewall's input rules block the proxy's clients."""
+        """Keep the firewall's denied ports and dropped connections on `board`, as faults."""
         ...
 
     def create_runtime(self, images: ClusterImages, mounts: TaskMounts) -> Runtime:

@@ -14,8 +14,8 @@ from dataplane.kernel.apply.known_state import FoundState
 from dataplane.kernel.executor import Executor, OperationFailures
 from dataplane.kernel.host import firewalls, forwarding, forwarding6, policy_routing, tailscale
 from dataplane.kernel.host.docker_rules import DockerRules
-from dataplane.kernel.host.input_rules import rules_version
 from dataplane.kernel.host.reinjection import Reinjection
+from dataplane.kernel.host.rules_copy import rules_version
 from dataplane.kernel.rules.flush_guard import FlushGuard
 from dataplane.state import IngressRules, NodeState
 

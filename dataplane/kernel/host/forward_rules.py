@@ -1,9 +1,7 @@
 """Finds the node's IPv4 connections that the host's forward rules drop under some condition.
 
 `firewalls` recognizes only a drop by default. Here, the first packet of a few typical connections
-and its reply pass a copy of the rules, as in `input_rules`. No packet leaves that copy.
-
-Source: decision 0092.
+and its reply pass a copy of the rules, as in `rules_copy`. No packet leaves that copy.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from ipaddress import ip_address, ip_network
 from dataplane.addressing import Address
 from dataplane.kernel import netns
 from dataplane.kernel.host import firewalls
-from dataplane.kernel.host.input_rules import Endpoint, packet, recorders, run_in_copy
+from dataplane.kernel.host.rules_copy import Endpoint, packet, read_rules, recorders, run_in_copy
 from dataplane.kernel.names import INSIDE_GROUP, TABLE, port_name
 from dataplane.kernel.netlink import rtnetlink as rt
 from dataplane.kernel.netlink.channel import Channel
@@ -74,7 +72,9 @@ def find_dropped(
         return []
     rules = recorders("forward", "ip id") + _translations(connections)
     devices = {device, _TASK_DEVICE, *others}
-    keys = run_in_copy(devices, rules, lambda opened: _send(connections, device, opened))
+    keys = run_in_copy(
+        read_rules(), devices, rules, lambda opened: _send(connections, device, opened)
+    )
     numbers = sorted({int.from_bytes(key[:2]) // 2 for key in keys})
     names = [connections[it].name for it in numbers]
     # A LAN that is closed to containers too is closed on purpose.

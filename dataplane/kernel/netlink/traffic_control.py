@@ -10,7 +10,6 @@ Source: tc-u32(8), tc-mirred(8), linux/pkt_cls.h, linux/tc_act/tc_mirred.h.
 
 from __future__ import annotations
 
-import socket
 import struct
 from collections.abc import Iterable
 
@@ -32,7 +31,8 @@ _TCA_ACT_KIND, _TCA_ACT_OPTIONS = 1, 2
 _TCA_MIRRED_PARMS = 2
 _FIRST_ACTION = 1
 _CLSACT_HANDLE, _CLSACT_PARENT, _EGRESS = 0xFFFF0000, 0xFFFFFFF1, 0xFFFFFFF3
-_ETH_P_ALL = 3
+_ETH_P_ALL: int = struct.unpack("=H", struct.pack("!H", 3))[0]
+"""In network byte order."""
 _TC_ACT_STOLEN, _TCA_INGRESS_REDIR = 4, 3
 _MATCH_ALL = struct.pack("=B15x", 1)
 """A `tc_u32_sel` with the flag TC_U32_TERMINAL and no keys."""
@@ -97,4 +97,4 @@ def read_redirects(dump: Iterable[Received]) -> dict[int, int]:
 
 
 def _header(device: int, priority: int, handle: int = 0) -> bytes:
-    return _TCMSG.pack(device, handle, _EGRESS, priority << 16 | socket.htons(_ETH_P_ALL))
+    return _TCMSG.pack(device, handle, _EGRESS, priority << 16 | _ETH_P_ALL)

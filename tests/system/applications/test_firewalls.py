@@ -16,7 +16,7 @@ from tests.support.prerequisites import requires
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import remedied, wait_for_remedy, wait_until_ended
 from tests.system.applications.images import Image
-from tests.system.applications.lab import Lab, running_lab
+from tests.system.applications.lab import GATEWAY, Lab, running_lab
 
 FIREWALLS = Image("firewalls", ("ufw", "firewalld", "procps"), {})
 ROOT = "/run/firewalls"
@@ -39,7 +39,7 @@ def administer(lab: Lab, script: str) -> None:
     lab["w1"].run(f"chroot {ROOT} sh -ec {shlex.quote(script)}")
 
 
-@pytest.mark.remedy("doctor/firewall", "doctor/data", "firewall-blocks")
+@pytest.mark.remedy("doctor/firewall", "doctor/data", "firewall-blocks", "port-closed")
 def test_ufw_admits_the_cluster(lab: Lab) -> None:
     m1, w1 = lab.nodes
     administer(lab, "ufw logging off; ufw allow 7946; ufw --force enable")
@@ -49,10 +49,16 @@ def test_ufw_admits_the_cluster(lab: Lab) -> None:
     with (
         remedied(m1, "firewall-blocks", "Run `sudo hivewire doctor` on w1"),
         remedied(w1, "firewall", "ufw drops forwarded packets") as forwarding,
-        remedied(w1, "firewall", "the firewall denies 8080/tcp") as bypass,
+        remedied(m1, "port-closed", "8080/tcp") as closed,
     ):
         administer(lab, forwarding.text.partition("As root: ")[2])
-        administer(lab, bypass.command("ufw allow"))
+        assert not lab.answers(w1, 8080)
+        administer(lab, f"ufw allow in on eth0 from {GATEWAY} to any port 8080 proto tcp")
+        assert lab.answers(w1, 8080)
+        administer(lab, "ufw insert 1 deny 8080/tcp")
+        assert not lab.answers(w1, 8080)
+        administer(lab, closed.command("ufw allow"))
+    administer(lab, "ufw allow 30000:32767/tcp")
     assert_recovered(lab)
 
 
@@ -67,10 +73,13 @@ def test_rejecting_ufw_admits_the_cluster_beside_docker(lab: Lab) -> None:
     assert_recovered(lab)
 
 
-@pytest.mark.remedy("doctor/firewall")
+@pytest.mark.remedy("doctor/firewall", "port-closed")
 def test_firewalld_admits_the_cluster(lab: Lab) -> None:
-    ports = " ".join(f"--add-port={it}" for it in ("7946/tcp", "7946/udp", "4789/udp", "8080/tcp"))
+    ports = " ".join(f"--add-port={it}" for it in ("7946/tcp", "7946/udp", "4789/udp", "30000-32767/tcp"))
     administer(lab, f"firewall-offline-cmd {ports}; dbus-daemon --system; firewalld")
     with remedied(lab["w1"], "firewall", "firewalld drops forwarded packets") as remedy:
         administer(lab, remedy.text.partition("As root: ")[2])
+        closed = wait_for_remedy(lab["m1"], "port-closed", "8080/tcp")
+        assert not lab.answers(lab["w1"], 8080)
+        administer(lab, closed.command("firewall-cmd").replace("sudo ", ""))
     assert_recovered(lab)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -13,8 +13,8 @@ from tests.e2e.lab import wait_until
 from tests.support.clusters.base import run
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
-from tests.support.remedies import remedied, wait_for_remedy
-from tests.system.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
+from tests.support.remedies import remedied, wait_for_remedy, wait_until_ended
+from tests.system.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, running_lab
 
 ON_W1 = "service create -d --constraint node.hostname==w1 --stop-grace-period 0s"
 FIREWALL = """nft -f - <<END
@@ -50,34 +50,51 @@ def answer(address: str, port: int) -> bytes:
     return b""
 
 
-def firewall_warnings(node: Node) -> list[str]:
-    findings = json.loads(node.api.call("GET", "/hivewire/doctor"))
-    return [it["Text"] for it in findings if it["Text"].startswith("the firewall ")]
+def wait_until_closed(address: str, port: int) -> None:
+    wait_until(f"port {port} is closed", lambda: not answer(address, port))
 
 
-@pytest.mark.remedy("doctor/firewall")
-def test_doctor_compares_the_firewall_with_what_clients_reach(lab: Lab) -> None:
+@pytest.mark.remedy("port-closed")
+def test_firewall_closes_a_published_port_until_it_is_allowed(lab: Lab) -> None:
     m1, w1, address6 = lab["m1"], lab["w1"], f"{IPV6_PREFIX}12"
     run("ip", "address", "add", f"{IPV6_GATEWAY}/64", "dev", "lan", "nodad")
     w1.run(f"ip address add {address6}/64 dev eth0 nodad")
-    private = "-p 8013:80 --label hivewire.port.8013.from=10.0.0.0/8"
-    m1.docker(f"{ON_W1} --name web -p 8012:80 {private} nginx")
+    m1.docker(f"{ON_W1} --name web -p 8012:80 nginx")
     wait_until("IPv6 clients are served", lambda: answer(address6, 8012))
-    assert firewall_warnings(w1) == []
 
     w1.run(FIREWALL)
-    assert (answer(w1.address, 8012), answer(address6, 8012)) == (b"HTTP", b"")
-    bypassed, blocked = firewall_warnings(w1)
-    assert bypassed.startswith("the firewall denies 8012/tcp, but IPv4 clients bypass")
-    assert blocked.startswith("the firewall blocks IPv6 clients of 8012/tcp: ")
-
-    w1.run("nft add rule inet host input tcp dport 8012 accept")
-    assert (answer(address6, 8012), firewall_warnings(w1)) == (b"HTTP", [])
+    wait_until_closed(w1.address, 8012)
+    assert (answer(m1.address, 8012), answer(address6, 8012)) == (b"HTTP", b"")
+    with remedied(m1, "port-closed", "port 8012/tcp, whose clients the firewall of w1") as remedy:
+        command = remedy.command("nft insert")
+        assert command in wait_for_remedy(w1, "port-closed").text
+        assert command in m1.docker("service update -d --label-add a=b web")
+        w1.run(command)
+        assert (answer(w1.address, 8012), answer(address6, 8012)) == (b"HTTP", b"HTTP")
+    w1.run("nft add rule inet host input tcp dport 30000-32767 accept")
     assert_recovered(lab)
     w1.run(f"nft delete table inet host; ip address del {address6}/64 dev eth0")
 
 
-@pytest.mark.remedy("firewall-blocks")
+@pytest.mark.remedy("port-closed")
+def test_firewall_closes_host_mode_ports_and_those_of_containers(lab: Lab) -> None:
+    m1, w1 = lab["m1"], lab["w1"]
+    w1.run(FIREWALL)
+    m1.docker(f"{ON_W1} --name web -p published=8014,target=80,mode=host nginx")
+    m1.wait_running("web", 1)
+    wait_for_remedy(m1, "port-closed", "8014/tcp")
+    assert "tcp dport 8015 accept" in w1.docker("run -d --name solo -p 8015:80 nginx")
+    for port in (8014, 8015):
+        wait_until("its node can connect", partial(w1.run, f"busybox wget -qO- 127.0.0.1:{port}"))
+        assert not answer(w1.address, port)
+        w1.run(wait_for_remedy(m1, "port-closed", f"{port}/tcp").command("nft insert"))
+        assert answer(w1.address, port) == b"HTTP"
+    wait_until_ended(m1, "port-closed")
+    w1.docker("rm -f solo")
+    w1.run("nft delete table inet host")
+
+
+@pytest.mark.remedy("port-closed")
 def test_managers_show_input_rules_that_block_https(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     labels = "-l hivewire.https=shop.test -l hivewire.https.tls=passthrough"
@@ -85,9 +102,9 @@ def test_managers_show_input_rules_that_block_https(lab: Lab) -> None:
     wait_until("the proxy answers", lambda: answer(w1.address, 80))
     w1.run(FIREWALL)
     assert not answer(w1.address, 80)
-    with remedied(m1, "firewall-blocks", "Run `sudo hivewire doctor` on w1"):
-        wait_for_remedy(w1, "firewall", "clients of 443/tcp, 80/tcp: allow each port")
-        w1.run("nft add rule inet host input tcp dport '{ 80, 443 }' accept")
+    with remedied(m1, "port-closed", "port 443/tcp") as remedy:
+        w1.run(remedy.command("nft insert"))
+        w1.run(wait_for_remedy(m1, "port-closed", "port 80/tcp").command("nft insert"))
     assert answer(w1.address, 80)
     w1.run("nft delete table inet host")
 

@@ -28,7 +28,6 @@ from cluster.endpoint_records.records import (
 from cluster.endpoint_records.tokens import TOKEN_BYTES
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.service import EndpointMode
-from dataplane.access import Access
 from dataplane.plan import Protocol
 from gossip.messages import VALUE_BYTES_MAX
 from tests.unit.agent.objects import B, ingress_record, record, signed
@@ -114,7 +113,7 @@ def test_deep_nesting_is_rejected() -> None:
 
 
 def test_fields_of_a_later_version_are_ignored() -> None:
-    complete = replace(record(1), access=Access(sources=("192.0.2.0/24",)))  # the last field
+    complete = replace(record(1), follows_firewall=True)  # the last field
     body = msgspec.msgpack.decode(encode_body(complete))
     later = msgspec.msgpack.encode([*body, {"new": 1}])
     assert decode_body_untrusted(later, Phase.SERVING) == complete

@@ -49,6 +49,7 @@ OTHERS: dict[str, object] = {
     "is_guest": True,
     "traffic": TrafficSettings(Balance.LOCAL),
     "access": Access(sources=("192.0.2.0/24",)),
+    "follows_firewall": True,
 }
 SET_BY_THE_NODE = ("phase", "serves_ipv6", "open_ports", "readiness")
 TRUE = SIGNER.allocate(A, "net1", "t1", encode_body(RECORD))

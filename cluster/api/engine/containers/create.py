@@ -13,6 +13,7 @@ from dataclasses import replace
 from aiohttp import web
 
 from cluster.api.admission.ineffective_settings import check_container_limits
+from cluster.api.admission.port_checks import container_port_warnings
 from cluster.api.admission.service_warnings import socket_warnings, trust_warnings
 from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.docker_json.container import container_state
@@ -88,6 +89,8 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
         await remove_container(backend, task_id, deletes_volumes=True)
         raise
     warnings = run_warnings(body) + socket_warnings(spec) + trust_warnings(spec)
+    hostname = backend.engine_info().hostname
+    warnings += container_port_warnings(settings.ports, hostname, backend.board.current())
     return json_response({"Id": container_id(task_id), "Warnings": warnings}, 201)
 
 
