@@ -15,7 +15,7 @@ from tests.simulation.simulator.host import IMAGE_WITH_VOLUME
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
-from tests.support.remedies import printed_commands
+from tests.support.remedies import printed_commands, wait_for_remedy
 
 FAILOVER_S = 300
 """Longer than any delay before the replacement of a lost task."""
@@ -125,6 +125,29 @@ def test_new_mount_does_not_hide_an_image_volume(world: World) -> None:
 
 
 @simulated
+def test_lost_node_names_the_label_that_allows_failover(world: World) -> None:
+    db = Database(world)
+    db.cluster["w1"].power_off()
+    time.sleep(FAILOVER_S)
+    assert not db.nodes()
+    assert "hivewire.node-bound=false" in wait_for_remedy(db.m1, "volume-unavailable").text
+    db.m1.hivewire("service update --detach --label-add hivewire.node-bound=false db")
+    wait_until("db has failed over", lambda: db.nodes() == ["m1"])
+
+
+@simulated
+def test_running_service_gives_up_its_image_volume_for_a_tmpfs(world: World) -> None:
+    db = Database(world)
+    rows = db.rows()
+    rows.write_text("cached")
+    db.m1.hivewire("service update --mount-add type=tmpfs,dst=/data db")
+    db.m1.hivewire("node update --availability drain w1")
+    wait_until("db has moved", lambda: db.nodes() == ["m1"])
+    assert not db.m1.get("/hivewire/volume-bindings").items()
+    assert rows.read_text() == "cached", "giving up a volume deletes no file"
+
+
+@simulated
 def test_data_is_adopted_when_the_label_is_removed(world: World) -> None:
     db = Database(world, "--label hivewire.node-bound=false")
     db.rows().write_text("cached")
@@ -165,6 +188,17 @@ def test_mounted_file_and_system_directory_do_not_bind(world: World) -> None:
     db = Database(world, f"{host_mount(path)} {system}", image="nginx")
     db.m1.hivewire("node update --availability drain w1")
     wait_until("db has moved", lambda: db.nodes() == ["m1"])
+
+
+@simulated
+def test_replicas_that_start_together_do_not_share_a_host_directory(world: World) -> None:
+    (path := world.root / "srv").mkdir()
+    m1 = SimulatedCluster.form(world, managers=1, workers=0)["m1"]
+    m1.hivewire(f"service create --detach --name db --replicas 2 {host_mount(path)} nginx")
+    time.sleep(60)
+    assert len(world.machines["m1"].runtime.running()) == 1
+    m1.hivewire("service update --detach --label-add hivewire.shared-volumes=true db")
+    m1.wait_running("db", 2)
 
 
 @simulated
