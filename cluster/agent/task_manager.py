@@ -42,6 +42,7 @@ from cluster.agent.tasks import local_restart
 from cluster.agent.tasks.container_runner import ContainerRunner, LocalContainers
 from cluster.agent.tasks.dns_watch import follow_host_dns
 from cluster.agent.tasks.files import Contents
+from cluster.agent.tasks.freed_addresses import without_freed_addresses
 from cluster.agent.tasks.guest_runner import GuestRunner
 from cluster.agent.tasks.inherited import InheritedTasks
 from cluster.agent.tasks.listener_watch import ListenerWatch
@@ -242,8 +243,10 @@ class TaskManager:
 
         The assignment is ignored while the node is leaving the cluster.
         """
-        if self._is_leaving:
-            return
+        if not self._is_leaving:
+            self._receive(assignment)
+
+    def _receive(self, assignment: Assignment) -> None:
         self.contents = assignment.files
         previous = self._received or self.saver.saved.assignment
         self._received = replace(with_retained_policies(assignment, previous), files={})
@@ -272,8 +275,8 @@ class TaskManager:
         Raises:
             UnavailableError: If a task of a previous daemon could not be stopped.
         """
-        self.set_assignment(Assignment())
         self._is_leaving = True
+        self._receive(Assignment())
         self._update_network()
         await self._has_left.wait()
         if self._inherited.is_any_stopping:
@@ -387,6 +390,8 @@ class TaskManager:
         assignment = self._tasks.assignment
         if assignment is None or self.node.info is None or self._tasks.is_adopting:
             return
+        if not self._is_leaving:  # the managers still reserve the addresses of a node that leaves
+            assignment = without_freed_addresses(assignment, self._tasks.local_tasks())
         local = LocalState(
             assignment=assignment,
             info=self.node.info,
