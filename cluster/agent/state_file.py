@@ -30,7 +30,7 @@ from cluster.linux.damage import DamagedFileError, read_derived, reading
 from cluster.linux.state_version import text_header
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.ids import TaskId
-from cluster.model.protocol_level import check_readable, check_upgradable
+from cluster.model.protocol_level import check_readable
 from cluster.model.standalone import ProcessHistory
 from cluster.model.task import Task, TaskStatus
 
@@ -108,12 +108,10 @@ def check_level(directory: Path) -> None:
 
     Raises:
         NewerStateError: If this release would ignore settings of the saved tasks.
-        SkippedReleaseError: If the upgrade to the previous release is unfinished.
     """
     state = read_derived(directory / "state", lambda data: _parse(data, _LevelOnly))
     if state is not None and state.info is not None:
         check_readable(state.info.level)
-        check_upgradable(state.info.level)
 
 
 class StateFile:

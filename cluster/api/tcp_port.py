@@ -52,6 +52,10 @@ _NO_USER = (
     "the client certificate was revoked or has expired: an administrator can issue a new one with "
     "`hivewire user add NAME`"
 )
+_SUSPENDED = (
+    "this user is suspended, because the cluster was restored from a backup: if that lasts, an "
+    "administrator can issue a new certificate with `sudo hivewire user add NAME` on a manager"
+)
 
 
 class TcpPort:
@@ -165,14 +169,20 @@ class TcpPort:
             # The body, or the input of an `exec`, can arrive after a revocation.
             tls.is_authorized = lambda: self._user(fingerprint) is not None
             return await self._api.request_handler(request)
-        response = error_response(403, _NO_USER)
+        cluster = self._backend.snapshot().cluster
+        users = () if cluster is None else cluster.users
+        is_listed = any(user.fingerprint == fingerprint for user in users)
+        is_suspended = is_listed and cluster is not None and fingerprint.hex() in cluster.suspended
+        response = error_response(403, _SUSPENDED if is_suspended else _NO_USER)
         response.headers["Api-Version"] = API_VERSION  # else docker reports a version mismatch
         return response
 
     def _user(self, fingerprint: bytes) -> User | None:
         cluster, now = self._backend.snapshot().cluster, self._backend.now()
-        users = () if cluster is None else cluster.users
-        return next((u for u in users if u.fingerprint == fingerprint and now < u.expires_at), None)
+        if cluster is None or fingerprint.hex() in cluster.suspended:
+            return None
+        valid = (user for user in cluster.users if now < user.expires_at)
+        return next((user for user in valid if user.fingerprint == fingerprint), None)
 
 
 @contextmanager

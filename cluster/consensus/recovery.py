@@ -82,6 +82,15 @@ def replay_log(
     return RecoveredState(last, max(wal.term, snapshot.last[2]), disks)
 
 
+def resumed_index(recovered: RecoveredState, now: float) -> int:
+    """Return the index of the recovery snapshot, at Unix time `now` in seconds.
+
+    It is at least that time in milliseconds, so a second recovery from the same state gets a higher
+    index than the first.
+    """
+    return max(recovered.index + RECOVERY_INDEX_GAP, int(now * 1000))
+
+
 def write_recovery_snapshot(
     directory: Directory,
     recovered: RecoveredState,
@@ -104,8 +113,7 @@ def write_recovery_snapshot(
         address: Address at which other managers will reach this one.
         machine: State machine that holds the recovered state.
         command: Command applied first, so that the state is newer than any the old managers had.
-        now: Current Unix time, in seconds. The new index is at least this time in milliseconds, so
-            a second recovery from the same state gets a higher index than the first.
+        now: Current Unix time, in seconds.
 
     Raises:
         StorageError: If the disk fails. The stored state is then unchanged.
@@ -113,7 +121,7 @@ def write_recovery_snapshot(
     wal = load_wal(directory, node_id=node_id, cluster_id=cluster_id, data_key=data_key)
     wal.close()
     me = Member(node_id, *address, wal.identity.disk_id)
-    last = max(recovered.index + RECOVERY_INDEX_GAP, int(now * 1000))
+    last = resumed_index(recovered, now)
     machine.apply(last, command)
     store = SnapshotStore(directory, data_key=data_key, chunk_bytes=1)
     snapshot = Snapshot(

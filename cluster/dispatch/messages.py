@@ -67,6 +67,8 @@ class Registration:
     """The data path IP address. If empty, the advertised address is used."""
     control_port: int = 2377
     """The node's control port number, which is used only if it is a manager."""
+    roster: bytes = field(default=b"", repr=False)
+    """The latest `ClusterInfo.roster` that the node has received."""
 
 
 # From a node.

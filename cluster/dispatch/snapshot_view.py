@@ -14,6 +14,7 @@ from operator import is_
 from cluster.control.certificates.tls_nodes import is_tls_excluded, terminates_tls
 from cluster.control.constraints import meets
 from cluster.control.floating import floating_info
+from cluster.control.recovery.roster import has_same_roster, sealed_roster
 from cluster.dispatch import directory, https_info
 from cluster.dispatch.messages import ManagerAddress
 from cluster.model.access import access_policy, service_names
@@ -63,7 +64,8 @@ def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotV
         kept = hostnames_by_service(snapshot)
         entries = directory.updated({}, {}, snapshot.services, snapshot.services, kept)
         infos = _service_infos({}, snapshot, snapshot.services)
-        return SnapshotView(snapshot, cluster_info(snapshot), entries, infos, kept)
+        info = replace(cluster_info(snapshot), roster=sealed_roster(snapshot))
+        return SnapshotView(snapshot, info, entries, infos, kept)
     old = before.snapshot
     changed = differing(old.services, snapshot.services)
     kept = before.kept_hostnames
@@ -83,13 +85,16 @@ def view_of(snapshot: Snapshot, before: SnapshotView | None = None) -> SnapshotV
         for table in (old.services, snapshot.services)
         if service in table
     )
+    is_roster_current = has_same_roster(old, snapshot)
     if (
-        is_same(shared_sources(snapshot), shared_sources(old))
+        is_roster_current
+        and is_same(shared_sources(snapshot), shared_sources(old))
         and snapshot.nodes is old.nodes
         and all(service.spec.https is None for service in services)
     ):
         return SnapshotView(snapshot, before.info, entries, infos, kept)
-    info = cluster_info(snapshot)
+    roster = before.info.roster if is_roster_current else sealed_roster(snapshot)
+    info = replace(cluster_info(snapshot), roster=roster)
     if info.https == before.info.https:
         info = replace(info, https=before.info.https)
     return SnapshotView(

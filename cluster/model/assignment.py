@@ -293,6 +293,8 @@ class ClusterInfo:
     """Each network with attach constraints, and the indexes of the nodes that meet them."""
     level: int = 0
     """The cluster's protocol level (see `cluster.model.protocol_level`)."""
+    roster: bytes = field(default=b"", repr=False)
+    """Encrypted data that the node keeps for the managers (`cluster.control.recovery.roster`)."""
 
     @property
     def ingress_mtu(self) -> int | None:

@@ -201,6 +201,30 @@ class NextCa:
 
 
 @dataclass(frozen=True, slots=True)
+class Recovery:
+    """The latest `swarm restore` or `--force-new-cluster` (see `cluster.control.recovery`).
+
+    A *credential* is the fingerprint of a user in hexadecimal, or the ID of a WireGuard guest.
+    """
+
+    manager: NodeId
+    """The recovered manager."""
+    resumed_index: int
+    """The Raft index at which the cluster resumed."""
+    known_index: int
+    """The Raft index of the lost cluster up to which its revocations and bindings are known."""
+    is_restore: bool = False
+    is_waiting: bool = False
+    """Whether the leader still waits for the nodes, and starts no task."""
+    awaited: tuple[NodeId, ...] = ()
+    """The nodes that it waits for."""
+    credentials: tuple[str, ...] = ()
+    """The credentials of the recovered state."""
+    unconfirmed: tuple[str, ...] = ()
+    """Those that may have been revoked, as no node has confirmed them."""
+
+
+@dataclass(frozen=True, slots=True)
 class Cluster:
     """The cluster's settings and key material. The replicated state has one such object."""
 
@@ -253,6 +277,16 @@ class Cluster:
     guest_key: bytes = field(default=b"", repr=False)
     """The secret from which the keys of WireGuard guests are derived. Empty until needed."""
     floating_addresses: tuple[FloatingAddress, ...] = ()
+    recovery: Recovery | None = None
+
+    @property
+    def suspended(self) -> tuple[str, ...]:
+        """The credentials that are refused, because a restore may have undone their revocation."""
+        if (recovery := self.recovery) is None:
+            return ()
+        # A revoked node can be the first to connect, with a roster from before the revocations.
+        is_undecided = recovery.is_restore and recovery.is_waiting
+        return recovery.credentials if is_undecided else recovery.unconfirmed
 
     @property
     def trusted_roots(self) -> bytes:

@@ -10,7 +10,7 @@ Invariants:
 - The cluster's level never decreases, and no node is below it.
 - The cluster state contains nothing that is declared with a higher level (see `Since`).
 
-Source: `docs/decisions/0048-one-protocol-level.md`.
+Source: `docs/reference/formats.md`.
 """
 
 from __future__ import annotations
@@ -52,24 +52,6 @@ class Since:
 
 class NewerStateError(Exception):
     """The stored state has a higher level than this release, which must therefore not use it."""
-
-
-class SkippedReleaseError(Exception):
-    """The cluster has not finished its upgrade to the previous release."""
-
-
-def check_upgradable(level: int) -> None:
-    """Check that a node of this release may start in a cluster that has `level`, or none (0).
-
-    Raises:
-        SkippedReleaseError: If some node may still run a release before the previous one.
-    """
-    if 0 < level < PREVIOUS_LEVEL:
-        raise SkippedReleaseError(
-            f"the cluster has protocol level {level}, but an upgrade to this release needs level "
-            f"{PREVIOUS_LEVEL}: install the previous release on all nodes first, including this "
-            "one, and remove those that are gone with `hivewire node rm --force NODE`"
-        )
 
 
 def check_readable(level: int) -> None:

@@ -20,6 +20,7 @@ from dataclasses import replace
 from ipaddress import IPv4Network
 from typing import Protocol, TypeVar, assert_never
 
+from cluster.migrations import raft_log
 from cluster.model.access import with_access_of
 from cluster.model.cluster import NODE_CERTIFICATE_VALIDITY_S, Cluster
 from cluster.model.errors import (
@@ -74,8 +75,6 @@ CERTIFICATE_MARGIN_S = 3600.0
 The node may hold a certificate that is dated after its removal: the managers' clocks may differ, or
 another manager may have been signing one at that moment.
 """
-_KEEPS_COMPLETIONS_LEVEL = 2
-"""Below this protocol level, completed tasks must be treated as the older managers treat them."""
 _Id = TypeVar("_Id")
 _Object = TypeVar("_Object")
 
@@ -208,7 +207,7 @@ class SnapshotDraft:
                     task = replace(change.task, meta=self._stamp(change.task.meta))
                     self._tasks.put(task)
             case c.PutGuest():
-                if self.level >= c.PREMISES.level:
+                if raft_log.CHECK_PORTS.applies_at(self.level):
                     check_guest_ports(self.snapshot(), change.task, guest_ports(change.task))
                 task = merged_guest(self.snapshot(), change.task, self._index)
                 self._tasks.put(replace(task, meta=self._stamp(task.meta)))
@@ -267,7 +266,7 @@ class SnapshotDraft:
             case _:
                 assert_never(change)
         # Older managers do not count, and their snapshots must give the same state as their log.
-        if writes_specs(change) and self.level >= c.SERIAL_REQUESTS.level:
+        if writes_specs(change) and raft_log.COUNT_SPEC_WRITES.applies_at(self.level):
             self._specs_version += 1
 
     def _set_turn(self, change: c.SetTurn) -> None:
@@ -343,7 +342,8 @@ class SnapshotDraft:
 
     def _is_completion(self, task: Task) -> bool:
         """Return whether a task is the record that keeps its replica from running again."""
-        if task.status.state is not TaskState.COMPLETE or self.level < _KEEPS_COMPLETIONS_LEVEL:
+        is_kept = raft_log.KEEP_COMPLETIONS.applies_at(self.level)
+        if task.status.state is not TaskState.COMPLETE or not is_kept:
             return False
         service = self._services.get(task.service)
         if service is None or service.spec.mode.is_global or service.spec.is_scheduled:
@@ -487,7 +487,7 @@ class SnapshotDraft:
     def _allocate_network(self, change: c.AllocateNetwork) -> None:
         network = self._networks.get(change.id)
         if network is not None and not network.vni:
-            if self.level >= c.SERIAL_REQUESTS.level and not network.spec.subnets:
+            if raft_log.CHECK_SUBNETS.applies_at(self.level) and not network.spec.subnets:
                 _check_subnet_is_free(change.subnet, self._networks.values())
             self._networks = {
                 **self._networks,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from cluster.migrations.raft_log import CHECK_HTTPS_OF_ROLLBACKS, CHECK_PORTS
 from cluster.model.errors import FailedPreconditionError, ForbiddenError
 from cluster.model.https import settings as https
 from cluster.model.ids import NodeId, ServiceId
@@ -12,7 +13,7 @@ from cluster.model.node import GOSSIP_PORT, Role
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.syntax.host_port import split_host_port
 from cluster.model.task import Task, is_ended, is_standalone, task_name
-from cluster.state.changes import PREMISES, SERIAL_REQUESTS, AllocateService, AssignTask, BeginRun
+from cluster.state.changes import AllocateService, AssignTask, BeginRun
 from cluster.state.containers import is_container
 from cluster.state.guests import (
     guest_ports,
@@ -128,7 +129,7 @@ def neighbors(snapshot: Snapshot, task: Task) -> list[Task]:
 
 def has_lost_port(snapshot: Snapshot, change: AllocateService | AssignTask | BeginRun) -> bool:
     """Return whether a port was taken after the leader chose it. The change's object must exist."""
-    if snapshot.level < PREMISES.level:
+    if not CHECK_PORTS.applies_at(snapshot.level):
         return False
     if isinstance(change, BeginRun):
         holders = port_holders(snapshot, snapshot.tasks[change.id])
@@ -168,13 +169,15 @@ def can_roll_back(snapshot: Snapshot, service: Service) -> bool:
     spec = service.previous_spec
     if spec is None:
         return False
-    if snapshot.level >= PREMISES.level and (
+    if CHECK_PORTS.applies_at(snapshot.level) and (
         task_port_error(snapshot, service.id, spec.ports)
         or lacks_ingress(snapshot, spec.ports)
         or cluster_port_error(snapshot, spec.ports)
     ):
         return False
-    if snapshot.level >= SERIAL_REQUESTS.level and _breaks_https(snapshot, service, spec):
+    if CHECK_HTTPS_OF_ROLLBACKS.applies_at(snapshot.level) and _breaks_https(
+        snapshot, service, spec
+    ):
         return False
     return (
         all(attachment.target in snapshot.networks for attachment in spec.task.networks)
@@ -236,7 +239,7 @@ def cluster_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
 
 def check_encrypted_path_port(snapshot: Snapshot) -> None:
     """Raise FailedPreconditionError if a first encrypted network would take a published port."""
-    if snapshot.cluster is None or snapshot.level < PREMISES.level:
+    if snapshot.cluster is None or not CHECK_PORTS.applies_at(snapshot.level):
         return
     number = snapshot.cluster.encrypted_path_port
     if ("udp", number) in _workload_ports(snapshot) - cluster_ports(snapshot, trusts_workers=False):
@@ -280,7 +283,7 @@ def check_service_ports(snapshot: Snapshot, service: Service) -> None:
         )
     if error := standalone_port_error(snapshot, service.spec.ports):
         raise FailedPreconditionError(error)
-    if snapshot.level >= PREMISES.level:
+    if CHECK_PORTS.applies_at(snapshot.level):
         if error := task_port_error(snapshot, service.id, service.spec.ports):
             raise FailedPreconditionError(error)
         old = snapshot.services.get(service.id)

@@ -12,11 +12,11 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
+from cluster.migrations.raft_log import RECORD_RESTORES, RECORD_VOLUME_VERSIONS
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.model.volume import (
-    CURRENT_COPIES,
     RESTORED,
     VolumeBinding,
     VolumeMove,
@@ -91,7 +91,7 @@ def _begin(snapshot: Snapshot, move: VolumeMove) -> Snapshot:
                 "an earlier move. Run `hivewire volume ls` to find the node with the current "
                 "data"
             )
-    if snapshot.level >= c.PREMISES.level:
+    if RECORD_VOLUME_VERSIONS.applies_at(snapshot.level):
         versions = {
             name: version
             for name, version in snapshot.volume_versions.items()
@@ -110,7 +110,7 @@ def _record_restore(snapshot: Snapshot, move: VolumeMove, *, is_aborted: bool = 
 
     An aborted restore leaves the volume's earlier files, which may be outdated.
     """
-    if snapshot.level < CURRENT_COPIES.level:
+    if not RECORD_RESTORES.applies_at(snapshot.level):
         return snapshot
     (restored,) = move.volumes
     being_restored = {name for it in snapshot.moves.values() for name in it.volumes}

@@ -45,6 +45,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 from cluster.linux.mount_table import declared_mount_points, is_in, mount_of, read_mounts
 from cluster.linux.state_version import encode_json, read_json
+from cluster.migrations.anonymous_volumes import volumes_to_retain
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError
 from cluster.model.faults import Fault, FaultKind, safe_identifier
 from cluster.model.stack.image_volumes import SERVICE_LABEL, SLOT_LABEL, is_random_name
@@ -53,7 +54,6 @@ from cluster.volumes.disk_records import DiskRecord, DiskUnavailableError, missi
 from cluster.volumes.driver import BoundDirectory, FileSystem, backing, check_name
 from cluster.volumes.ownership import labels_after_use
 from cluster.volumes.plan import MountPoint
-from cluster.volumes.retention import volumes_to_retain
 from cluster.volumes.volume_directories import VolumeDirectories
 
 ANONYMOUS = "com.docker.volume.anonymous"

@@ -11,6 +11,7 @@ from pathlib import Path
 RECORDS = Path(__file__).parents[1] / "data/releases"
 SCHEMA_FILE = "schema.yaml"
 SAMPLES_FILE = "samples.tar.gz"
+CLUSTER_FILE = "cluster.tar.gz"
 
 
 def recorded_versions() -> list[str]:

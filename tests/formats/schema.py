@@ -43,6 +43,7 @@ BETWEEN_NODES = (
     "cluster.api.swarm.node_logs:NodeLogQuery,LogEvent",
     "cluster.consensus.members:MemberChange,EntryKind",
     "cluster.consensus.messages",
+    "cluster.control.recovery.roster:Roster",
     "cluster.control.volumes.removal",
     "cluster.dispatch.messages",
     "cluster.dispatch.requests",

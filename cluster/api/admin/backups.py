@@ -9,8 +9,9 @@ from aiohttp import web
 from cluster.api.backend.interfaces import StoreAndMembership
 from cluster.api.backend.membership import RestoreRequest
 from cluster.api.http.errors import BodyTooLargeError
-from cluster.api.http.request import commit, json_response, require_cluster
+from cluster.api.http.request import commit, fresh_snapshot, json_response, require_cluster
 from cluster.api.http.routes import RouteTable
+from cluster.control.recovery.review import is_waiting, suspended_names
 from cluster.model.cluster import BACKUP_KEY_BYTES
 from cluster.state.changes import PutCluster
 from cluster.state.snapshot import Snapshot
@@ -47,6 +48,13 @@ async def rotate_key(backend: StoreAndMembership, request: web.Request) -> web.R
 
     await commit(backend, decide)
     return await get_key(backend, request)
+
+
+@routes.get("/hivewire/backup/recovery")
+async def get_recovery(backend: StoreAndMembership, _request: web.Request) -> web.Response:
+    """Get whether a recovered cluster waits for its nodes, and its suspended users and guests."""
+    snapshot = await fresh_snapshot(backend)
+    return json_response({"Waiting": is_waiting(snapshot), "Suspended": suspended_names(snapshot)})
 
 
 @routes.post("/hivewire/restore")

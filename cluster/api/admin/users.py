@@ -49,14 +49,15 @@ async def list_users(backend: ClusterStore, _request: web.Request) -> web.Respon
     The oldest comes first.
     """
     cluster = require_cluster(await fresh_snapshot(backend))
-    return json_response([_view(user) for user in cluster.users])
+    return json_response([_view(cluster, user) for user in cluster.users])
 
 
 @routes.post(f"{PATH}/create")
 async def create(backend: ClusterStore, request: web.Request) -> web.Response:
     """Add a user and sign its client certificate.
 
-    The response has that certificate and the CA certificate.
+    The response has that certificate and the CA certificate. It replaces a user of the same name
+    that a restore has suspended.
 
     The request body has the fields `Name`, `Role`, `Expiry` (a duration in nanoseconds) and
     `CSR`.
@@ -83,12 +84,15 @@ def _add_user(
     """Return the change that adds a user, and the user's view with its certificates."""
     from cluster.ca import certificates  # noqa: PLC0415  (slow import)
 
-    if any(user.name == name for user in cluster.users):
+    suspended = (user for user in cluster.users if user.fingerprint.hex() in cluster.suspended)
+    replaced = next((user for user in suspended if user.name == name), None)
+    others = tuple(user for user in cluster.users if user is not replaced)
+    if any(user.name == name for user in others):
         raise ConflictError(
             f"user {name} already exists: to issue a new certificate, run `hivewire user rm "
             f"{name}` first"
         )
-    if len(cluster.users) >= USERS_MAX:
+    if len(others) >= USERS_MAX:
         raise FailedPreconditionError(f"the cluster has reached the limit of {USERS_MAX} users")
     root = cluster.user_ca or certificates.new_root_ca(now, "hivewire-user-ca")
     try:
@@ -96,9 +100,9 @@ def _add_user(
     except CertificateError as error:
         raise InvalidArgumentError(str(error)) from error
     user = User(name, role, certificates.certificate_digest_untrusted(issued), now + validity_s)
-    changed = replace(cluster, users=(*cluster.users, user), user_ca=root)
+    changed = replace(cluster, users=(*others, user), user_ca=root)
     pems = {"Certificate": issued.decode(), "CACertificate": root.certificate.decode()}
-    return [PutCluster(changed, expect=cluster.meta.version)], _view(user) | pems
+    return [PutCluster(changed, expect=cluster.meta.version)], _view(changed, user) | pems
 
 
 @routes.delete(f"{PATH}/{{name}}")
@@ -138,10 +142,11 @@ def _read_user(body: Fields) -> tuple[str, UserRole, float]:
     return name, UserRole(role), validity_s
 
 
-def _view(user: User) -> Json:
+def _view(cluster: Cluster, user: User) -> Json:
     return {
         "Name": user.name,
         "Role": user.role,
         "Fingerprint": user.fingerprint.hex(),
         "ExpiresAt": timestamp(int(user.expires_at)),
+        "Suspended": user.fingerprint.hex() in cluster.suspended,
     }

@@ -8,8 +8,9 @@ from typing import BinaryIO, TextIO
 
 import click
 
-from cluster.cli.commands.volume import BINDINGS_PATH, all_copies
+from cluster.cli.commands.volume import all_copies
 from cluster.client.api import Client
+from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.syntax.text import printable
 from cluster.terminal.options import client
 from cluster.terminal.output import echo
@@ -17,7 +18,9 @@ from cluster.terminal.output_file import output_file
 
 _KEY_HEADER = "Hivewire-Backup-Key"
 """Request header that carries the backup key. See `cluster.api.admin.backups`."""
-RECONNECT_WAIT_S = 15.0
+_RECOVERY_PATH = "/hivewire/backup/recovery"
+RECOVERY_WAIT_S = 60.0
+"""Limit on the wait for the daemon, which gives up on the missing nodes much sooner."""
 POLL_PERIOD_S = 0.5
 
 
@@ -79,8 +82,9 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
     """Restore a swarm from a backup.
 
     This node takes the identity of the manager that wrote the backup. That manager must no longer
-    be running. The join tokens are replaced, and the command lists the users, nodes and guests
-    that have access again.
+    be running. The join tokens are replaced. Revocations and volume moves that are newer than the
+    backup are repeated from the surviving nodes. Without one, users and laptops stay suspended
+    until they are added again.
     """
     text = key_file.read() if key_file else click.prompt("Backup key", hide_input=True)
     key = (text.split() or [""])[-1]  # the file may hold the whole output of `backup`
@@ -99,7 +103,21 @@ def restore(*, file: BinaryIO, key_file: TextIO | None, advertise_addr: str) -> 
             "`hivewire node update --availability active self`.",
             err=True,
         )
-    warn_of_other_copies(client())
+    _print_old_nodes(client())
+
+
+def _print_old_nodes(daemon: Client) -> None:
+    """Name the nodes that had another release, which may be too old to reconnect."""
+    own = daemon.get("/version").text("Version")
+    nodes = daemon.get("/nodes").items()
+    for node in nodes:
+        version = node.text("Description.Engine.EngineVersion")
+        if version != own and node.items("Problems"):
+            name = node.text("Description.Hostname")
+            echo(printable(f"If node {name} still runs {version}, upgrade it."), err=True)
+    # COMPAT(0.6): its nodes keep no roster.
+    if any(node.number("Description.Engine.ProtocolLevel") == PREVIOUS_LEVEL for node in nodes):
+        warn_of_other_copies(daemon)
 
 
 def warn_of_other_copies(daemon: Client) -> None:
@@ -107,11 +125,6 @@ def warn_of_other_copies(daemon: Client) -> None:
 
     The volume's previous node rejects the replica only if it has learned of the move.
     """
-    if not daemon.get(BINDINGS_PATH).items():
-        return
-    deadline = time.monotonic() + RECONNECT_WAIT_S
-    while _awaits_nodes(daemon) and time.monotonic() < deadline:
-        time.sleep(POLL_PERIOD_S)
     copies = all_copies(daemon)
     bound = {it["Name"]: it["Node"] for it in copies if it["Owner"]}
     for it in copies:
@@ -125,17 +138,21 @@ def warn_of_other_copies(daemon: Client) -> None:
             echo(printable(warning), err=True)
 
 
-def _awaits_nodes(daemon: Client) -> bool:
-    nodes = daemon.get("/nodes").items()
-    return any(it.text("Kind") == "no-report" for node in nodes for it in node.items("Problems"))
-
-
 def print_revocations(daemon: Client) -> None:
-    """Print the credentials that a recovered cluster accepts, as the commands that revoke them."""
+    """Wait for the nodes of a recovered cluster, and print what is left for the operator to do."""
+    deadline = time.monotonic() + RECOVERY_WAIT_S
+    while daemon.get(_RECOVERY_PATH).get("Waiting") and time.monotonic() < deadline:
+        time.sleep(POLL_PERIOD_S)
     echo(
-        "\nThe join tokens have been replaced. Any other revocation or rotation that is newer than "
-        "the recovered state has been undone. Repeat those that apply:\n",
+        "\nThe join tokens have been replaced. Repeat any rotation that is newer than the "
+        "recovered state, and any revocation that no surviving node knew of:\n",
         err=True,
     )
     for command in daemon.get("/hivewire/revocations").items():
         echo(f"    {command.text('')}", err=True)
+    if suspended := [it.text("") for it in daemon.get(_RECOVERY_PATH).items("Suspended")]:
+        echo(
+            printable(f"Suspended, as no node can confirm their access: {', '.join(suspended)}. ")
+            + "Admit each with `hivewire user add` or `hivewire network attach`, or remove it.",
+            err=True,
+        )

@@ -18,7 +18,7 @@ from cluster.linux.user_namespace import lowest_port
 from cluster.model.errors import ClusterError, InvalidArgumentError
 from cluster.model.generic_resources import GenericResource, parse_offers
 from cluster.model.node import GOSSIP_PORT
-from cluster.model.protocol_level import NewerStateError, SkippedReleaseError
+from cluster.model.protocol_level import NewerStateError
 from cluster.model.syntax.host_port import PORT_MAX
 from cluster.node.process import log_format, memory_tuning, rootless
 from cluster.node.process.log_format import LogFormat
@@ -461,7 +461,7 @@ def _check_level(config: NodeConfig) -> None:
 
     try:
         check_level(config.data_root / WORKER_DIRECTORY)
-    except (NewerStateError, SkippedReleaseError) as error:
+    except NewerStateError as error:
         logger.critical("refusing to start: %s", error)
         sys.exit(os.EX_DATAERR)
 

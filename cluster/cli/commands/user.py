@@ -10,6 +10,7 @@ import click
 from cluster.client.api import segment
 from cluster.client.endpoint import CA_FILE, CERTIFICATE_FILE, KEY_FILE, TLS_PORT
 from cluster.client.errors import CliError, for_each
+from cluster.client.json_object import JsonObject
 from cluster.linux.atomic_file import write_private
 from cluster.model.cluster import UserRole
 from cluster.model.daemon_remedies import change_setting
@@ -111,7 +112,14 @@ def add(*, name: str, role: str, expiry: int, output: Path | None) -> None:
 def list_users(*, style: str) -> None:
     """List users."""
     users = client().get(_PATH).items()
-    show(Table(_HEADERS, [{key: it.text(key) for key in it.fields()} for it in users]), style)
+    show(Table(_HEADERS, [_row(it) for it in users]), style)
+
+
+def _row(user: JsonObject) -> dict[str, str]:
+    row = {key: user.text(key) for key in user.fields() if key != "Suspended"}
+    if user.get("Suspended"):
+        row["ExpiresAt"] += " (suspended)"
+    return row
 
 
 @user.command("rm")

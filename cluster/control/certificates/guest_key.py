@@ -30,20 +30,30 @@ def decide(snapshot: Snapshot, secret: bytes) -> list[Change]:
 
 
 def private_key(cluster: Cluster | None, task: Task) -> bytes:
-    """Return the 32-byte key of a task's tunnel, or empty bytes if it has none yet.
+    """Return the 32-byte key of a task's tunnel, or empty bytes if it has none or is suspended.
 
     Nodes choose the IDs of their guests. The node and the creation time are inputs too, so
     that no node obtains the key of an earlier guest by reusing its ID.
     """
-    if cluster is None or not cluster.guest_key or not _is_tunnel(task):
+    if cluster is None or not cluster.guest_key or not is_tunnel(task):
+        return b""
+    if is_suspended(cluster, task):
         return b""
     identity = f"{task.node} {task.id} {task.meta.created_at!r}"
     return hmac.digest(cluster.guest_key, identity.encode(), "sha256")
 
 
-def _is_tunnel(task: Task) -> bool:
+def is_suspended(cluster: Cluster, guest: Task) -> bool:
+    """Return whether a restore has suspended a guest, which has not been attached again since."""
+    recovery = cluster.recovery
+    is_restored = recovery is not None and guest.allocation < recovery.resumed_index
+    return is_restored and guest.id in cluster.suspended
+
+
+def is_tunnel(task: Task) -> bool:
+    """Return whether a task is a guest that connects through WireGuard, such as a laptop."""
     return task.guest is not None and task.guest.kind is GuestKind.WIREGUARD
 
 
 def _has_tunnel(tasks: Group) -> bool:
-    return any(map(_is_tunnel, tasks.values()))
+    return any(map(is_tunnel, tasks.values()))

@@ -51,7 +51,7 @@ from cluster.dispatch.sessions.registration import (
 from cluster.dispatch.sessions.reporter import LivenessReporter, RaftStatus, SendReport
 from cluster.dispatch.sessions.statuses import Propose, StatusBatcher, StatusStats
 from cluster.dispatch.sessions.write_budget import WriteBudget
-from cluster.model.errors import FailedPreconditionError, NotFoundError
+from cluster.model.errors import FailedPreconditionError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.node import NodeDescription, NodeState
 from cluster.model.protocol_level import check_features, check_node_level, without_newer_fields
@@ -172,6 +172,7 @@ class SessionServer:
         sessions_max: int = SESSIONS_MAX,
         raft: Callable[[], RaftStatus] = RaftStatus,
         relay_challenge: RelayChallenge | None = None,
+        review_roster: Callable[[NodeId, bytes], Awaitable[None]] | None = None,
     ) -> None:
         """Create the server. `run` must be running while it serves sessions.
 
@@ -184,11 +185,13 @@ class SessionServer:
             sessions_max: Maximum number of concurrent sessions.
             raft: Returns Raft's current status.
             relay_challenge: Reaches the sessions of the other managers, if there can be any.
+            review_roster: Gets a node's roster before its session replaces it with a newer one.
         """
         self.write_budget = WriteBudget()
         self._overload = OverloadMeter(ALLOWANCE_S_MAX)
         self._raft = raft
         self._relay_challenge = relay_challenge
+        self._review_roster = review_roster
         self._replica = replica
         self._propose = propose
         self._clock = clock
@@ -230,6 +233,7 @@ class SessionServer:
             hello = await self._receive_hello(channel, identity.node)
             host_id = hello.registration.description.host_id
             await self._check_no_other_host(Challenge(identity.node, host_id, address))
+            await self._review(identity.node, hello.registration.roster)
             await self._serve(channel, identity, hello, address)
         except* ChannelClosedError as errors:
             logger.info(
@@ -377,6 +381,13 @@ class SessionServer:
             other = original_of(await self._relay_challenge(challenge, self.allowance_s))
         if other:
             raise SessionClosedError(CloseCode.DUPLICATE, f"this node already runs at {other}")
+
+    async def _review(self, node: NodeId, roster: bytes) -> None:
+        try:
+            if self._review_roster is not None:
+                await self._review_roster(node, roster)
+        except UnavailableError as error:
+            raise SessionClosedError(CloseCode.GOING_AWAY, str(error)) from error
 
     async def _serve(
         self, channel: Channel, identity: PeerIdentity, hello: Hello, address: str

@@ -21,6 +21,7 @@ from cluster.control.liveness import LivenessInputs, LivenessMonitor
 from cluster.control.volumes.moves import MoveLeases
 from cluster.endpoint_records.tokens import SECRET_BYTES
 from cluster.model.errors import UnavailableError
+from cluster.node.manager.recovery import wait_for_nodes
 from cluster.state.changes import Change
 from cluster.state.snapshot import Snapshot
 from cluster.store.proposer import Proposer
@@ -96,7 +97,6 @@ class Leader:
         monotonic = asyncio.get_running_loop().time
         begun = monotonic()
         logger.info("became leader: index=%d", self._replica.snapshot().index)
-        tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
         monitor = LivenessMonitor()
         leases = MoveLeases()
 
@@ -117,16 +117,7 @@ class Leader:
             self._replica.watch() as holders_changed,
         ):
             async with TaskGroup() as group:
-                group.create_task(
-                    reconcile(
-                        "tasks",
-                        tasks_changed,
-                        self._replica.snapshot,
-                        lambda snapshot: tasks.decide(snapshot, self._clock()),
-                        self._commit_tasks,
-                        next_wakeup_s=lambda snapshot: tasks.next_wakeup(snapshot, self._clock()),
-                    )
-                )
+                group.create_task(self._run_tasks(tasks_changed))
                 group.create_task(
                     reconcile(
                         "liveness",
@@ -167,6 +158,18 @@ class Leader:
                         next_wakeup_s=lambda it: LIVENESS_PERIOD_S if it.moves else None,
                     )
                 )
+
+    async def _run_tasks(self, changed: asyncio.Event) -> None:
+        await wait_for_nodes(self._replica, self._proposer)
+        tasks = IncrementalBatch(self._rng, FaultBarrier("control"))
+        await reconcile(
+            "tasks",
+            changed,
+            self._replica.snapshot,
+            lambda snapshot: tasks.decide(snapshot, self._clock()),
+            self._commit_tasks,
+            next_wakeup_s=lambda snapshot: tasks.next_wakeup(snapshot, self._clock()),
+        )
 
     async def _commit_tasks(self, changes: Sequence[Change]) -> None:
         """Commit a decision, and do not return while its outcome is unknown.

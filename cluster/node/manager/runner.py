@@ -25,6 +25,7 @@ from cluster.consensus.node import NodeStats, RaftNode
 from cluster.consensus.storage import wal
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.control.liveness import LivenessInputs
+from cluster.control.recovery.review import is_waiting
 from cluster.dispatch.admission import INDEX_MAX, Admission
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.listener import ControlPort, PortStats
@@ -42,7 +43,9 @@ from cluster.node.manager.acme_certificates import AcmeCertificates
 from cluster.node.manager.image_copies import ImageCopyMonitor
 from cluster.node.manager.leader import Leader, Leadership
 from cluster.node.manager.leader_health import LeaderHealthCheck
+from cluster.node.manager.migration import AfterMigration, migrate, wait_for_migration
 from cluster.node.manager.private_images import keep_private_images
+from cluster.node.manager.recovery import RosterReview
 from cluster.node.manager.voter_cleanup import remove_stale_voters
 from cluster.node.process import open_files
 from cluster.node.process.fd_limits import FdBudget
@@ -161,7 +164,7 @@ class Manager:
             rng=rng,
             locate=locate,
         )
-        self.proposer = Proposer(self.raft, self.replica)
+        self.proposer = Proposer(AfterMigration(self.raft, self.replica), self.replica)
         self.committer = Committer(record.node, self.replica, self.proposer.propose)
         if fd_budget.sessions < INDEX_MAX:
             logger.warning(
@@ -179,6 +182,9 @@ class Manager:
             has_vote=lambda node: node in self.raft.members(),
             clock=clock,
         )
+        rosters = RosterReview(
+            record.node, keystore.root, self.replica, self.committer.transact, clock
+        )
         self.sessions = SessionServer(
             replica=self.replica,
             propose=self.proposer.propose,
@@ -195,6 +201,7 @@ class Manager:
             relay_challenge=lambda it, extra_s: peers.challenge(
                 self._reachable_managers(), it, extra_s
             ),
+            review_roster=rosters.apply,
         )
         self._leader_health = LeaderHealthCheck(
             others=lambda: self.raft.members().keys() - {record.node},
@@ -261,6 +268,7 @@ class Manager:
                     )
                 )
                 await self._become_member()
+                await wait_for_migration(self.replica)
                 self.ready.set()
                 group.create_task(keep_tags_current(self._backend))
                 await self._follow_autolock()
@@ -407,6 +415,8 @@ class Manager:
         raise UnavailableError("; ".join(refusals) or "no other manager is known")
 
     async def _add_voter(self, identity: PeerIdentity, address: str) -> tuple[ManagerAddress, ...]:
+        if is_waiting(self.replica.snapshot()):  # a roster may yet show that the node was removed
+            raise UnavailableError("the recovered cluster is waiting for its nodes: try again")
         await self.raft.add_member(identity.node, split_host_port(address))
         return tuple(
             ManagerAddress(NodeId(node), host_port(*where))
@@ -458,6 +468,7 @@ class Manager:
             except UnavailableError:
                 logger.info("waiting for a majority to confirm leadership: term=%d", self.raft.term)
         proposer = Proposer(Leadership(self.raft, term), self.replica)
+        await migrate(self.replica, proposer)
         leader = Leader(
             replica=self.replica,
             proposer=proposer,

@@ -39,9 +39,10 @@ from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.keeper import CopyKeeper
 from cluster.images.peers.provider import ClusterImages
 from cluster.images.store import ImageStore
+from cluster.migrations.anonymous_volumes import needs_retention
 from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
-from cluster.model.faults import RETAINED_VOLUMES, Fault, FaultBoard, FaultKind, FaultTimer
+from cluster.model.faults import Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
 from cluster.model.task import Task, status_for_level
@@ -210,6 +211,7 @@ class Agent:
                 gossip_port=config.gossip_port,
                 data_address=record.data_address,
                 control_port=record.control_port,
+                roster=self.info.roster,
             ),
             managers=[ManagerAddress(node, address) for node, address in record.managers],
             rng=system.rng,
@@ -272,7 +274,7 @@ class Agent:
 
     async def run(self) -> None:
         """Run the agent until canceled. Cancellation leaves the tasks running."""
-        if 0 < self.info.level < RETAINED_VOLUMES.level:
+        if needs_retention(self.info.level):
             await self._volumes.retain(self.tasks.saver.saved.tasks())
         async with TaskGroup() as group:
             self._session = group.create_task(self.client.run())

@@ -5,7 +5,7 @@ managers rejoin with an empty state. The member must be stopped while these func
 
 Invariant: the recovered state has new join tokens from its first snapshot on, because the old ones
 may have been rotated after that state was saved. No other node counts as healthy in it before it
-has opened a new session.
+has opened a new session. `cluster.control.recovery` then repeats the changes that the state lacks.
 """
 
 from __future__ import annotations
@@ -20,10 +20,16 @@ from cluster.ca.certificates import new_request
 from cluster.ca.files import Credentials
 from cluster.consensus.bootstrap import Bootstrap, initialize_storage, new_disk_id
 from cluster.consensus.errors import StorageError
-from cluster.consensus.recovery import RecoveredState, replay_log, write_recovery_snapshot
+from cluster.consensus.recovery import (
+    RecoveredState,
+    replay_log,
+    resumed_index,
+    write_recovery_snapshot,
+)
 from cluster.consensus.sessions import Sessions
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.control.liveness import NO_SESSION
+from cluster.control.recovery.review import begin_recovery
 from cluster.linux.damage import DamagedFileError
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import NodeId
@@ -69,7 +75,7 @@ def force_new_cluster(keystore: KeyStore, record: MembershipRecord, now: float) 
             data_key=data_key(keystore),
             machine=replica,
         )
-        _revive(keystore, record, remains, replica, now)
+        _revive(keystore, record, remains, replica, now, is_restore=False)
         state_file.save(keystore.root, record)
     except (StorageError, DamagedFileError) as failure:
         raise FailedPreconditionError(
@@ -111,7 +117,7 @@ def restore(
     )
     replica.restore(backup.state)
     changes = pause_if_volumes_are_missing(replica.snapshot(), record.node, keystore.root)
-    _revive(keystore, record, backup.remains, replica, now, changes=changes)
+    _revive(keystore, record, backup.remains, replica, now, is_restore=True, changes=changes)
     if (cluster := replica.snapshot().cluster) is None:
         return backup.credentials
     request, issue = new_request(), authority_of(cluster).issue_untrusted
@@ -168,10 +174,16 @@ def _revive(
     replica: Replica,
     now: float,
     *,
+    is_restore: bool,
     changes: Sequence[Change] = (),
 ) -> None:
     if (cluster := replica.snapshot().cluster) is not None:
-        cluster = replace(cluster, join_tokens=new_join_tokens(cluster.signer.certificate))
+        index = resumed_index(remains, now)
+        cluster = replace(
+            cluster,
+            join_tokens=new_join_tokens(cluster.signer.certificate),
+            recovery=begin_recovery(replica.snapshot(), record.node, index, is_restore=is_restore),
+        )
     pending = [
         SetNodeState(node.id, node.state, NO_SESSION, now)
         for node in replica.snapshot().nodes.values()

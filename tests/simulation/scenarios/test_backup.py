@@ -40,7 +40,9 @@ def test_node_that_exists_only_in_the_backup_is_named_at_once(cluster: AnyCluste
     restore = back_up(cluster)
     for node in (w1, m1):
         node.api.call("POST", "/swarm/leave?force=true")
-    m1.hivewire(restore)
+    seen: list[bytes] = []  # the command prints its first line before it waits for the nodes
+    status, errors = m1.follow(restore, lambda _: seen.append(m1.api.call("GET", "/nodes/w1")))
 
-    assert "does not report to any manager" in m1.api.call("GET", "/nodes/w1").decode()
+    assert status == 0, errors
+    assert b"does not report to any manager" in seen[0]
     assert_recovered(cluster, without={"w1"})

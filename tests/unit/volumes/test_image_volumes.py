@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster.migrations.anonymous_volumes import volumes_to_retain
 from cluster.model.container import Mount, MountKind
 from cluster.model.faults import FaultBoard
 from cluster.model.ids import ServiceId, TaskId
@@ -20,7 +21,6 @@ from cluster.model.task import Task
 from cluster.volumes.catalog import ANONYMOUS, Catalog, VolumeRequest
 from cluster.volumes.mounts import ImageFiles, TaskMounts
 from cluster.volumes.plan import with_volumes_of
-from cluster.volumes.retention import volumes_to_retain
 from cluster.volumes.store import VolumeStore
 
 PARENT = Mount(MountKind.VOLUME, "/db/", "data", is_not_copied=True)

@@ -38,6 +38,7 @@ from cluster.ca.certificates import issue_for_api, new_request, new_root_ca
 from cluster.ca.tls import pinning_context
 from cluster.client.api import Client
 from cluster.client.errors import ApiError, DaemonUnreachableError
+from cluster.control.recovery.review import begin_recovery
 from cluster.dispatch.connections import NODE_DIAL_BACKS_MAX
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Role
@@ -173,6 +174,20 @@ async def test_recovery_lists_what_it_admits_again(
         assert f"hivewire network detach {guest}  # laptop\n" in output
         assert "hivewire swarm unlock-key --rotate" in output
         assert f"--force {active.node}" not in output
+
+
+async def test_restored_user_is_refused_until_it_is_added_again(site: Site) -> None:
+    snapshot = site.backend.snapshot()
+    assert snapshot.cluster is not None
+    recovery = begin_recovery(snapshot, NodeId("m"), snapshot.index + 1, is_restore=True)
+    await site.backend.commit([PutCluster(replace(snapshot.cluster, recovery=recovery))])
+    await site.shell.run("user", "add", "ann", "--role", "admin", "-o", str(site.home / "new"))
+
+    with pytest.raises(ApiError, match="suspended"):
+        await site.get("rob", "/services")
+    with pytest.raises(ApiError, match="revoked"):
+        await site.get("ann", "/services")
+    assert await site.get("new", "/services") == "[]"
 
 
 async def test_read_only_user_sees_no_credentials(site: Site) -> None:

@@ -16,7 +16,7 @@ from cluster.cli.main import main
 from cluster.linux.state_version import FORMAT, StateVersionError
 from cluster.model.assignment import ClusterInfo
 from cluster.model.ids import ClusterId
-from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL
+from cluster.model.protocol_level import LEVEL
 from cluster.node import cleanup
 from cluster.node.storage import directories
 from cluster.node.storage.config import NodeConfig
@@ -148,8 +148,8 @@ def test_daemon_refuses_old_state_and_changes_nothing(old_root: Path) -> None:
     assert "install the release that wrote it" in done.stderr
 
 
-@pytest.mark.parametrize("level", [PREVIOUS_LEVEL - 1, LEVEL + 1])
-def test_daemon_refuses_an_unsupported_protocol_level(tmp_path: Path, level: int) -> None:
+def test_daemon_refuses_a_newer_protocol_level(tmp_path: Path) -> None:
+    level = LEVEL + 1
     info = ClusterInfo(ClusterId("c"), level=level)
     StateFile(tmp_path / "worker").save(AgentState(info=info))
     arguments = ["daemon", "--config", os.devnull, "--data-root", str(tmp_path)]

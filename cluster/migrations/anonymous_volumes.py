@@ -1,4 +1,4 @@
-"""Selects the anonymous volumes of release 0.4.0 that must outlive their tasks (pure).
+"""Selects the anonymous volumes of release 0.4.0 that must outlive their tasks.
 
 A node cannot tell whether a service has a `deploy` section, so it retains those of every stack.
 See `docs/decisions/0074-image-volumes.md`.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from cluster.model.faults import RETAINED_VOLUMES
 from cluster.model.label_names import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.stack.image_volumes import (
     SERVICE_LABEL,
@@ -18,6 +19,14 @@ from cluster.model.stack.image_volumes import (
 )
 from cluster.model.task import Task, TaskState, is_standalone
 from cluster.model.volume import mounted_volumes
+
+
+def needs_retention(saved_level: int) -> bool:
+    """Return whether a node's tasks may be from 0.4.0, given the level in its own `worker/state`.
+
+    The cluster's current level says nothing about that: it may have risen while the node was down.
+    """
+    return 0 < saved_level < RETAINED_VOLUMES.level
 
 
 def volumes_to_retain(

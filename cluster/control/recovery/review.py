@@ -1,0 +1,221 @@
+"""Decides what a recovered cluster takes from its nodes' rosters, and whom it admits.
+
+For example, a backup is made at index 100. User `ann` is removed at 120, and a volume moves from w1
+to w2 at 130. After the restore, any node returns the roster of index 130. That removes `ann`,
+admits the other users, and binds the replica to w2 before it can start on w1.
+
+Invariants:
+- A roster never grants access, and never undoes what was done after the recovery.
+- A restored user or WireGuard guest is refused until a roster confirms it, or it is added again.
+- No step needs a particular node, because any of them may be lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from cluster.control.certificates.guest_key import is_suspended
+from cluster.control.recovery.roster import Roster, access_of, open_untrusted
+from cluster.control.slots import is_live, stop
+from cluster.migrations.levels import raised_nodes
+from cluster.model.cluster import Cluster, Recovery
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeState, Role
+from cluster.model.protocol_level import LEVEL
+from cluster.model.task import Task, TaskState, slot_name
+from cluster.model.volume import VolumeBinding, written_volumes
+from cluster.state.changes import (
+    Change,
+    DeleteNode,
+    ForgetStaleCopy,
+    PutCluster,
+    PutNode,
+    PutVolumeBinding,
+)
+from cluster.state.guests import guests
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import service_settings
+
+
+def begin_recovery(
+    snapshot: Snapshot, manager: NodeId, resumed_index: int, *, is_restore: bool
+) -> Recovery:
+    """Return the record with which `manager` resumes the cluster from `snapshot`."""
+    credentials = access_of(snapshot).credentials
+    # The last manager knows which nodes are up, and that the other managers are lost. A backup is
+    # too old for that.
+    awaited = tuple(
+        node.id
+        for node in snapshot.nodes.values()
+        if is_restore
+        or node.id == manager
+        or (node.spec.role is Role.WORKER and node.state is not NodeState.DOWN)
+    )
+    return Recovery(
+        manager=manager,
+        resumed_index=resumed_index,
+        known_index=snapshot.index,
+        is_restore=is_restore,
+        is_waiting=True,
+        awaited=awaited,
+        credentials=credentials,
+        unconfirmed=credentials if is_restore else _still_suspended(snapshot),
+    )
+
+
+def recovery_of(snapshot: Snapshot) -> Recovery | None:
+    """Return the record of the cluster's latest recovery, if it has had one."""
+    return None if snapshot.cluster is None else snapshot.cluster.recovery
+
+
+def is_waiting(snapshot: Snapshot) -> bool:
+    """Return whether a recovered cluster still waits for its nodes."""
+    recovery = recovery_of(snapshot)
+    return recovery is not None and recovery.is_waiting
+
+
+def review_untrusted(snapshot: Snapshot, node: NodeId, sealed: bytes, now: float) -> list[Change]:
+    """Return the changes that follow from the roster with which a node opens a session.
+
+    Args:
+        snapshot: The cluster state.
+        node: The node, which is no longer awaited afterwards.
+        sealed: Its roster. An empty or invalid one proves nothing.
+        now: Unix time in seconds.
+    """
+    cluster = snapshot.cluster
+    if cluster is None or (recovery := cluster.recovery) is None:
+        return []
+    changes: list[Change] = []
+    changed = cluster
+    roster = open_untrusted(sealed, cluster)
+    if roster is not None and roster.resumed_index != recovery.resumed_index:
+        is_newer = roster.index > recovery.known_index
+        if is_newer:
+            revoked = set(recovery.credentials).difference(roster.access.credentials)
+            changed = _without_users(cluster, revoked)
+            changes += _detach(snapshot, recovery, revoked, now)
+            changes += _follow_volumes(snapshot, recovery, roster.bindings, now)
+            changes += _remove_nodes(snapshot, recovery, roster, now)
+            recovery = replace(recovery, known_index=roster.index)
+        # A roster keeps its index for as long as nothing in it changes.
+        if is_newer or roster.access == access_of(snapshot):
+            unconfirmed = tuple(it for it in recovery.unconfirmed if it in roster.unconfirmed)
+            recovery = replace(recovery, unconfirmed=unconfirmed)
+    settled = {node, *(it.id for it in changes if isinstance(it, DeleteNode))}
+    awaited = tuple(it for it in recovery.awaited if it not in settled)
+    changed = replace(changed, recovery=replace(recovery, awaited=awaited))
+    if changed == cluster:
+        return []
+    return [PutCluster(changed, expect=cluster.meta.version), *changes]
+
+
+def end_wait(snapshot: Snapshot) -> list[Change]:
+    """Return the next changes that give up on the awaited nodes, or none once that is done.
+
+    A lost node must not keep the cluster at an old protocol level, so it can return only with this
+    release.
+    """
+    cluster = snapshot.cluster
+    if cluster is None or (recovery := cluster.recovery) is None or not recovery.is_waiting:
+        return []
+    missing = (snapshot.nodes[it] for it in recovery.awaited if it in snapshot.nodes)
+    raised = [PutNode(it, expect=it.meta.version) for it in raised_nodes(missing, LEVEL)]
+    if not raised:
+        cluster = replace(cluster, recovery=replace(recovery, is_waiting=False, awaited=()))
+    # Even if it is unchanged, its version shows that none of these nodes has connected meanwhile.
+    return [PutCluster(cluster, expect=cluster.meta.version), *raised]
+
+
+def suspended_names(snapshot: Snapshot) -> list[str]:
+    """Return the suspended users and guests, such as `user ann`."""
+    if (cluster := snapshot.cluster) is None:
+        return []
+    users = [f"user {it.name}" for it in cluster.users if it.fingerprint.hex() in cluster.suspended]
+    laptops = [f"guest {it.service_name}" for it in guests(snapshot) if is_suspended(cluster, it)]
+    return users + laptops
+
+
+def _still_suspended(snapshot: Snapshot) -> tuple[str, ...]:
+    if (cluster := snapshot.cluster) is None:
+        return ()
+    admitted = {guest.id for guest in guests(snapshot) if not is_suspended(cluster, guest)}
+    return tuple(it for it in cluster.suspended if it not in admitted)
+
+
+def _without_users(cluster: Cluster, revoked: set[str]) -> Cluster:
+    users = tuple(user for user in cluster.users if user.fingerprint.hex() not in revoked)
+    return replace(cluster, users=users, user_ca=cluster.user_ca if users else None)
+
+
+def _detach(
+    snapshot: Snapshot, recovery: Recovery, revoked: set[str], now: float
+) -> Iterator[Change]:
+    for guest in guests(snapshot):
+        if guest.id in revoked and guest.allocation < recovery.resumed_index:
+            yield from stop(guest, TaskState.REMOVE, now)
+
+
+def _remove_nodes(
+    snapshot: Snapshot, recovery: Recovery, roster: Roster, now: float
+) -> Iterator[Change]:
+    for node in filter(None, map(snapshot.nodes.get, roster.access.removed)):
+        # No other manager gets a vote during the wait. Later, the quorum may depend on it.
+        is_up = node.state is not NodeState.DOWN
+        may_vote = node.spec.role is Role.MANAGER and is_up and not recovery.is_waiting
+        if node.id != recovery.manager and not may_vote:
+            yield DeleteNode(node.id, timestamp=now)
+
+
+def _follow_volumes(
+    snapshot: Snapshot, recovery: Recovery, bindings: Sequence[VolumeBinding], now: float
+) -> Iterator[Change]:
+    """Yield the changes that bind each replica where a newer roster has its data."""
+    latest: dict[str, dict[str, VolumeBinding]] = {}
+    for binding in bindings:
+        latest.setdefault(binding.volume, {})[binding.owner] = binding
+    used = _used_since(snapshot, recovery.resumed_index)
+    if recovery.is_restore and not recovery.is_waiting:
+        # Only that manager can tell whether its new host has the data, but any may be deciding.
+        used.update(binding.volume for binding in bindings if binding.node == recovery.manager)
+    outdated: set[tuple[str, str]] = set()
+    for volume in sorted(latest.keys() - used):
+        recorded = snapshot.volumes.get(volume, {})
+        for binding in _changed_bindings(recorded, latest[volume]):
+            yield PutVolumeBinding(binding)
+            if binding.owner in recorded:
+                outdated.add((volume, binding.owner))
+            if not binding.is_released and binding.node in snapshot.stale_copies.get(volume, {}):
+                yield ForgetStaleCopy(volume, binding.node)
+    # A live task would bind its replica to the older copy again.
+    for task in filter(is_live, snapshot.tasks.values()):
+        if any((volume, slot_name(task)) in outdated for volume in _volumes_of(snapshot, task)):
+            yield from stop(task, TaskState.SHUTDOWN, now)
+
+
+def _changed_bindings(
+    recorded: Mapping[str, VolumeBinding], latest: Mapping[str, VolumeBinding]
+) -> Iterator[VolumeBinding]:
+    """Yield the bindings of one volume that were released, added or moved, given by replica."""
+    for owner, old in recorded.items():
+        if old.slot and not old.is_released and owner not in latest:
+            yield replace(old, is_released=True)
+    for owner, new in latest.items():
+        if (known := recorded.get(owner)) is None:
+            yield new
+        elif (known.node, known.is_released) != (new.node, new.is_released):
+            yield replace(new, image=known.image)
+
+
+def _used_since(snapshot: Snapshot, index: int) -> set[str]:
+    """Return the volumes that were moved, restored or given to a new task from a Raft index on."""
+    used = {volume for volume, version in snapshot.volume_versions.items() if version >= index}
+    for task in snapshot.tasks.values():
+        if task.allocation >= index and task.gateway_host:  # it gets that when it is assigned
+            used.update(_volumes_of(snapshot, task))
+    return used
+
+
+def _volumes_of(snapshot: Snapshot, task: Task) -> list[str]:
+    return written_volumes(task, service_settings(snapshot, task))
