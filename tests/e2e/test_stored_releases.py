@@ -147,12 +147,8 @@ def test_backup_is_restored_while_its_nodes_are_down(cluster: LocalCluster, samp
     wait_until("w1 is down", lambda: states(m1.api)["w1"] == "down")
     m1.hivewire("node rm --force w1")
     m1.hivewire("service update --detach --constraint-rm node.hostname==w1 shop_db")
-    command = [
-        HIVEWIRE,
-        "-H",
-        m1.api.address,
-        *f"volume restore --force {VOLUME} --node m1".split(),
-    ]
+    restore = f"volume restore --force {VOLUME} --node m1"
+    command = [HIVEWIRE, "-H", m1.api.address, *restore.split()]
     export = (samples / "export.tar").read_bytes()
     done = subprocess.run(command, input=export, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -371,15 +371,16 @@ async def test_drain_stops_when_the_process_exits(tmp_path: Path) -> None:
 
 
 @virtual
-async def test_deleted_task_is_drained_then_removed(tmp_path: Path) -> None:
+async def test_deleted_task_is_disconnected_then_removed(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     async with bench.task_manager() as task_manager:
         task_manager.set_cluster_info(info())
         task_manager.set_assignment(assignment(ONE))
         await wait_until(lambda: phase_of(bench) is Phase.SERVING)
         task_manager.set_assignment(Assignment())
-        await wait_until(lambda: phase_of(bench) is Phase.DRAINING)
-        assert bench.driver.has_sandbox(ONE.id)
+        await wait_until(lambda: [it.interfaces for it in bench.driver.plan.sandboxes] == [()])
+        assert phase_of(bench) is None
+        assert bench.driver.plan.sandboxes[0].gateway_address is None
         await wait_until(lambda: not task_manager.statuses())
         assert await bench.runtime.adopt() == []
         await wait_until(lambda: not bench.driver.plan.sandboxes)
