@@ -1,8 +1,8 @@
 """Refuses a spec that would hide an anonymous volume which has no binding.
 
 Bindings protect all others (`cluster.control.volumes.hidden_data`). What remains are the volumes
-that a node has retained from release 0.4.0 (`cluster.volumes.retention`). Only their labels tell
-their paths, so the managers ask the nodes that report any.
+that a node has retained from release 0.4.0 (`cluster.migrations.anonymous_volumes`). Only
+their labels tell their paths, so the managers ask the nodes that report any.
 
 Invariants:
 - No text of a node reaches a printed command, other than a validated volume name.

@@ -1,6 +1,6 @@
 """The rules for an image's `VOLUME` paths on which clients and nodes agree (pure).
 
-Source: `docs/decisions/0074-image-volumes.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 from __future__ import annotations
