@@ -29,13 +29,6 @@ DIFFERENCES = (
         "Each start is a new task, which may be on another node. Keep data in volumes.",
     ),
     Difference(
-        "An image's `VOLUME`, with Swarm's defaults",
-        "Kept",
-        "Empty in each new task",
-        "As in Swarm: keeping it would bind the service to a node. The deployment warns, and names "
-        "the line to add.",
-    ),
-    Difference(
         "An image's `VOLUME`, after `down`",
         "Empty at the next `up`",
         "Kept",
@@ -155,6 +148,12 @@ DIFFERENCES = (
         "Works",
         "Rejected",
         "The program keeps its state there, which needs a volume.",
+    ),
+    Difference(
+        "An unknown mount option",
+        "Ignored",
+        "Rejected",
+        "A misspelled `ro` would leave the mount writable.",
     ),
     Difference(
         "A missing absolute source",

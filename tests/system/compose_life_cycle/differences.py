@@ -73,10 +73,6 @@ def _has_only_image_volume(it: Service) -> bool:
     return it.has_image_volume and not it.has_named_volume
 
 
-def _has_disposable_volume(it: Service) -> bool:
-    return it.has_volume and not it.has_data
-
-
 def _follows_its_tag(it: Service) -> bool:
     return not it.has_data and it.keys.get("image", "").startswith(MOVING)
 
@@ -98,9 +94,6 @@ DELIBERATE: Mapping[str, Sequence[Rule]] = {
     "The container's own files, after a crash": [
         Rule("after crash", "file in /tmp", "kept", "absent"),
         Rule("after crash", "file in /data", "kept", "absent", lambda it: not it.has_volume),
-    ],
-    "An image's `VOLUME`, with Swarm's defaults": [
-        Rule("after *", "file in /data", "kept", "absent", _has_disposable_volume)
     ],
     "An image's `VOLUME`, after `down`": [
         Rule("again", "file in /data", "absent", "kept", _has_only_image_volume)
@@ -158,6 +151,7 @@ DELIBERATE: Mapping[str, Sequence[Rule]] = {
         Rule("up", "file /cache", "0:0 755 directory", "1000:1000 750 directory", service="files/*")
     ],
     "A writable mount of an empty file": [Rule("up", "succeeds", "yes", "no", service="state")],
+    "An unknown mount option": [Rule("up", "succeeds", "yes", "no", service="option")],
     "A missing absolute source": [Rule("up", "succeeds", "yes", "no", service="source")],
 }
 """The rules of each topic. Each rule must explain a difference of the recorded projects."""

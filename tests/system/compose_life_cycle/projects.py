@@ -67,7 +67,7 @@ class Service:
     @property
     def has_data(self) -> bool:
         """Whether a volume binds it to its node."""
-        return self.has_named_volume or (self.has_image_volume and not self.is_for_swarm)
+        return self.has_volume
 
     def adds(self, capability: str) -> bool:
         return capability in self.keys.get("cap_add", ())
