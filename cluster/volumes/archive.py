@@ -36,6 +36,7 @@ from cluster.linux.confinement import (
 )
 from cluster.linux.file_tree import Entry, TreeUsage, walk
 from cluster.linux.free_space import check_space
+from cluster.linux.mount_table import mount_of, read_mounts
 from cluster.volumes.change_check import ChangeCheck, Reading
 from cluster.volumes.record import EXTENT_BYTES_MAX, Extents, Record
 from cluster.volumes.tar_format import ArchiveReader, encode_archive, encode_member
@@ -82,6 +83,7 @@ def main(verb: str, directory: str, *usage: str) -> None:
     verb is `export-live`. `restore` unpacks such an archive, and prints its labels as JSON.
     """
     digest = hashlib.sha256()  # OpenSSL may read files on first use
+    file_system = mount_of(os.path.realpath(directory), read_mounts()).kind
     is_writing = verb in ("unpack", "restore")
     # Without CAP_SYS_ADMIN, readers would not see `trusted.*` attributes, and lose them silently.
     capabilities = FILE_CAPABILITIES | (CAP_SETFCAP if is_writing else CAP_SYS_ADMIN)
@@ -93,7 +95,7 @@ def main(verb: str, directory: str, *usage: str) -> None:
     elif verb == "unpack":
         unpack_untrusted(_read_untrusted(sys.stdin.buffer, TreeUsage(*map(int, usage))))
     elif verb in ("export", "export-live"):
-        members = _checked_tar_members() if verb == "export" else _tar_members(None)
+        members = _checked_tar_members(file_system) if verb == "export" else _tar_members(None)
         sys.stdout.buffer.writelines(encode_archive(sys.stdin.buffer.read(), members))
     elif verb == "restore":
         reader = ArchiveReader(sys.stdin.buffer)
@@ -249,15 +251,29 @@ def _pack() -> Iterator[bytes]:
             yield _EXTENT.pack(0, 0)
 
 
-def _checked_tar_members() -> Iterator[bytes]:
+def _checked_tar_members(file_system: str) -> Iterator[bytes]:
     """Yield the members of an export, or raise VolumeChangedError between two of them."""
-    check = ChangeCheck((path, it.status) for it, path, _ in _entries() if not it.is_leaving)
+    entries = ((path, it.status) for it, path, _ in _entries() if not it.is_leaving)
+    check = ChangeCheck(entries, file_system)
     exported = check.begin_pass()
     yield from _tar_members(exported)
     repeated = check.begin_pass()
-    for _ in _tar_members(repeated):
-        pass
+    _read_again(repeated)
     check.verify(exported, repeated)
+
+
+def _read_again(reading: Reading) -> None:
+    """Give `reading` the same entries and data as `_tar_members` does, without encoding them."""
+    for entry, path, hard_link in _entries():
+        if entry.is_leaving:
+            continue
+        reading.add_entry(path, entry.status)
+        if hard_link or not reading.needs_data(entry.status):
+            continue
+        os.fchdir(entry.parent)
+        with contextlib.suppress(FileNotFoundError), _opened(entry.name) as file:
+            for offset, data in _read_spans(file, _PAGE_BYTES):
+                reading.add_data(offset, data)
 
 
 def _tar_members(reading: Reading | None) -> Iterator[bytes]:
@@ -277,7 +293,7 @@ def _tar_members(reading: Reading | None) -> Iterator[bytes]:
             with _opened(entry.name) as file:
                 size = os.fstat(file.fileno()).st_size  # a task may have replaced the file
                 spans = [(a, min(b, size)) for a, b in _spans(file, _PAGE_BYTES) if a < size]
-                on_data = reading.add_data if reading else None
+                on_data = reading.add_data if reading and reading.needs_data(entry.status) else None
                 yield from encode_member(
                     path, record._replace(size_bytes=size), spans, file.fileno(), on_data
                 )
@@ -363,9 +379,13 @@ def _extents(name: str, unit_bytes: int) -> Iterator[tuple[int, bytes]]:
     """Yield offsets and data, from the disk if possible. Holes of `unit_bytes` are skipped."""
     with _opened(name) as file:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        for start, end in _spans(file, unit_bytes):
-            for offset in range(start, end, EXTENT_BYTES_MAX):
-                yield offset, os.pread(file.fileno(), min(EXTENT_BYTES_MAX, end - offset), offset)
+        yield from _read_spans(file, unit_bytes)
+
+
+def _read_spans(file: IO[bytes], unit_bytes: int) -> Iterator[tuple[int, bytes]]:
+    for start, end in _spans(file, unit_bytes):
+        for offset in range(start, end, EXTENT_BYTES_MAX):
+            yield offset, os.pread(file.fileno(), min(EXTENT_BYTES_MAX, end - offset), offset)
 
 
 def _opened(name: str) -> IO[bytes]:

@@ -6,11 +6,13 @@ import mmap
 import os
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Generator
 from pathlib import Path
 
 import pytest
 
+from cluster.linux.mount_table import mount_of, read_mounts
 from cluster.volumes.change_check import ChangeCheck, Reading
 from cluster.volumes.tar_format import VolumeChangedError
 from tests.support.prerequisites import NAMESPACES, requires
@@ -41,9 +43,19 @@ def source_in_memory() -> Generator[Path]:
         yield fill(Path(directory))
 
 
-def export(source: Path, meanwhile: Callable[[], object]) -> tuple[int, bytes]:
+@pytest.fixture(params=[0, 601], ids=["recent files", "old files"])
+def age_s(request: pytest.FixtureRequest) -> int:
+    return request.param
+
+
+def later_by(age_s: int) -> str:
+    """Return code that advances the helper's clock, because no program can set a ctime back."""
+    return f"import time; time.time_ns = lambda: {time.time_ns() + age_s * 10**9}"
+
+
+def export(source: Path, meanwhile: Callable[[], object], age_s: int) -> tuple[int, bytes]:
     """Return the exit code and output of an export. `meanwhile` runs within the file `large`."""
-    command = prepared("", "cluster.volumes.archive", "export", str(source))
+    command = prepared(later_by(age_s), "cluster.volumes.archive", "export", str(source))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin
         assert process.stdout
@@ -55,8 +67,8 @@ def export(source: Path, meanwhile: Callable[[], object]) -> tuple[int, bytes]:
     return process.returncode, archive
 
 
-def assert_fails(source: Path, meanwhile: Callable[[], object]) -> None:
-    code, archive = export(source, meanwhile)
+def assert_fails(source: Path, meanwhile: Callable[[], object], age_s: int) -> None:
+    code, archive = export(source, meanwhile, age_s)
     assert code
     with pytest.raises(VolumeChangedError):
         decode(archive)
@@ -81,28 +93,43 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 
 @pytest.mark.parametrize("name", ["z", "a"], ids=["already read", "not yet read"])
 @pytest.mark.parametrize("change", CHANGES)
-def test_export_fails_if_a_file_changes(source: Path, change: str, name: str) -> None:
-    assert_fails(source, lambda: CHANGES[change](source / name))
+def test_export_fails_if_a_file_changes(source: Path, change: str, name: str, age_s: int) -> None:
+    assert_fails(source, lambda: CHANGES[change](source / name), age_s)
 
 
 @pytest.mark.parametrize("fixture", ["source", "source_in_memory"])
 def test_export_fails_if_a_dirty_mapped_page_changes(
-    request: pytest.FixtureRequest, fixture: str
+    request: pytest.FixtureRequest, fixture: str, age_s: int
 ) -> None:
     directory: Path = request.getfixturevalue(fixture)
     with (directory / "z").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
         pages.write(b"1")
-        assert_fails(directory, lambda: pages.write(b"2"))
+        assert_fails(directory, lambda: pages.write(b"2"), age_s)
 
 
-def test_export_succeeds_if_files_are_only_open_or_read(source: Path) -> None:
+def test_export_succeeds_if_files_are_only_open_or_read(source: Path, age_s: int) -> None:
+    os.link(source / "large", source / "link")
     with (source / "z").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
         pages.write(b"new")
         os.posix_fallocate(file.fileno(), 0, 2**22)
-        code, archive = export(source, (source / "z").read_bytes)
+        code, archive = export(source, (source / "z").read_bytes, age_s)
     assert code == 0
     assert helper("restore", restored := source.with_name("new"), archive).stderr == b""
     assert (restored / "z").read_bytes() == (source / "z").read_bytes()
+
+
+@pytest.mark.parametrize("fixture", ["source", "source_in_memory"])
+def test_export_reads_a_file_again_only_if_its_ctime_may_hide_a_change(
+    request: pytest.FixtureRequest, fixture: str, age_s: int
+) -> None:
+    directory: Path = request.getfixturevalue(fixture)
+    count = "import os; read = os.pread; os.pread = lambda *it: os.write(2, b'.') and read(*it)"
+    setup = f"{later_by(age_s)}; {count}"
+    once = helper("export-live", directory, MANIFEST, setup=setup).stderr
+    is_known = mount_of(str(directory), read_mounts()).kind in ("ext4", "xfs", "btrfs")
+    passes = 1 if age_s and is_known else 2
+    assert set(once) == set(b".")
+    assert helper("export", directory, MANIFEST, setup=setup).stderr == once * passes
 
 
 @pytest.mark.parametrize(("ctime_ns", "tick_s"), [(7 * 10**9, 2.0), (7 * 10**9 + 1, 0.01)])
@@ -112,7 +139,7 @@ def test_check_waits_for_the_clock_and_then_cleans_the_pages(
     calls: list[object] = []
     monkeypatch.setattr("time.sleep", calls.append)
     monkeypatch.setattr("cluster.linux.syscalls.sync_file_system", calls.append)
-    ChangeCheck([("/a", os.stat_result((0,) * 10, {"st_ctime_ns": ctime_ns}))])
+    ChangeCheck([("/a", os.stat_result((0,) * 10, {"st_ctime_ns": ctime_ns}))], "ext4")
     waited_s, synced = calls
     assert isinstance(waited_s, float)
     assert waited_s >= tick_s
@@ -124,7 +151,7 @@ def test_check_fails_for_an_older_timestamp_after_the_clock_was_set_back(
 ) -> None:
     monkeypatch.setattr("time.sleep", lambda _: None)
     monkeypatch.setattr("cluster.linux.syscalls.sync_file_system", lambda _: None)
-    check = ChangeCheck([("/a", os.stat_result((0,) * 10, {"st_ctime_ns": 9}))])
+    check = ChangeCheck([("/a", os.stat_result((0,) * 10, {"st_ctime_ns": 9}))], "ext4")
     reading = Reading()
     reading.add_entry("/a", os.stat_result((0,) * 10, {"st_ctime_ns": 8}))
     with pytest.raises(VolumeChangedError):
