@@ -36,6 +36,7 @@ from cluster.api.docker_json.service_spec import (
     read_service_spec,
     with_network_ids,
 )
+from cluster.api.docker_json.traefik import with_traefik_stop_delay
 from cluster.api.http.lookup import find_network
 from cluster.api.local_images.grants import unpinned_warnings
 from cluster.api.local_images.pinning import local_image_warnings, with_local_image
@@ -129,6 +130,7 @@ def update_change(
         _check_rollback(service.spec, spec, snapshot)
     else:
         spec = _resolve(read_service_spec(body), snapshot)
+        spec = with_traefik_stop_delay(spec, service.spec.replicas)
         if not _keeps_pulled_image(service, spec, snapshot):
             spec = with_local_image(spec, snapshot, images or {})
         spec = replace(spec, task=with_order_of(service.spec.task, spec.task))

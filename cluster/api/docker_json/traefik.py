@@ -21,10 +21,11 @@ _VIP_LABELS = ("traefik.swarm.lbswarm", "traefik.docker.lbswarm")
 """Labels that make Traefik use the service's VIP: the current name, and the name in Traefik 2."""
 
 
-def with_traefik_stop_delay(spec: ServiceSpec) -> ServiceSpec:
+def with_traefik_stop_delay(spec: ServiceSpec, replicas_before: int = 0) -> ServiceSpec:
     """Return the spec with a default stop delay that outlasts Traefik's refresh, if it needs one.
 
     A single replica that stops before its successor starts gets none: its outage would only grow.
+    The update that scales down to it does, because it serves while the other replicas stop.
     """
     enabled = {key.lower() for key, value in spec.labels.items() if value.lower() in _TRUE}
     uses_vip = spec.endpoint_mode is EndpointMode.VIP and not enabled.isdisjoint(_VIP_LABELS)
@@ -32,7 +33,8 @@ def with_traefik_stop_delay(spec: ServiceSpec) -> ServiceSpec:
         return spec
     starts_first = spec.update.order is UpdateOrder.START_FIRST
     overlaps = starts_first and not is_at_most_one(spec.task, spec.settings)
-    if not (overlaps or spec.replicas > 1 or spec.mode.is_global):
+    has_others = spec.replicas > 1 or (spec.replicas == 1 and replicas_before > 1)
+    if not (overlaps or has_others or spec.mode.is_global):
         return spec
     settings = msgspec.structs.replace(spec.settings, stop_delay_s=TRAEFIK_STOP_DELAY_S)
     return replace(spec, settings=settings)
