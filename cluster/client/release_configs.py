@@ -28,11 +28,20 @@ FORMAT = "1"
 FORMAT_LABEL = f"{RELEASE_LABEL}.format"
 _RESULT_LABEL = f"{RELEASE_LABEL}.result"
 _ROLLED_BACK_LABEL = f"{RELEASE_LABEL}.rolled-back"
+_VARIABLES_LABEL = f"{RELEASE_LABEL}.variables"
 
 
 def outcome_labels(result: Result, *, is_rolled_back: bool) -> dict[str, str]:
     """Return the labels that record how a release has ended."""
     return {_RESULT_LABEL: result, _ROLLED_BACK_LABEL: json.dumps(is_rolled_back)}
+
+
+def variable_labels(names: Iterable[str] | None) -> dict[str, str]:
+    """Return the labels that record `Release.variables`, or none if they are unknown.
+
+    A deployment that changes no service adds no release, so the release's data cannot hold them.
+    """
+    return {} if names is None else {_VARIABLES_LABEL: " ".join(sorted(names))}
 
 
 def own_services(members: Iterable[JsonObject]) -> dict[str, JsonObject]:
@@ -105,6 +114,6 @@ def _release(config: JsonObject) -> Release | None:
             content.text("User"),
             content.text("Commit"),
             config,
-            content.texts("Variables"),
+            str(labels.get(_VARIABLES_LABEL, "")).split(),
         )
     return None

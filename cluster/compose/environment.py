@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Mapping
 
 from cluster.compose.fields import local_path, texts
-from cluster.compose.interpolation import substitute
+from cluster.compose.interpolation import references_in, substitute
 from cluster.compose.merge import as_mapping
 from cluster.compose.tree import Location, Problems, YamlNode
 
@@ -47,7 +47,7 @@ def read_env_files(
         files: The value of an `env_file` key.
         variables: Values for interpolation, and for lines that consist of only a name.
         read: Returns the content of a file.
-        problems: Receives the warnings about variables that are not set.
+        problems: Receives the `references`, and the warnings about variables that are not set.
 
     Raises:
         ComposeError: If a required file cannot be read, or a line is malformed.
@@ -64,7 +64,7 @@ def read_env_files(
                 continue
             raise reference.error(f"failed to read {path}: {error.strerror}") from None
         if item.at("format").text() == "raw":
-            _add_raw_entries(found, text, variables)
+            _add_raw_entries(found, text, variables, problems)
         else:
             _add_entries(found, text, path, variables, problems)
     found.pop("", None)  # from a line such as `=====`
@@ -91,10 +91,19 @@ def _add_entries(
                 found[name] = _value(value, {**found, **variables}, unset)
             except ValueError as error:
                 raise entry.error(str(error)) from None
+            problems.references |= references_in(value, variables, unset)
             if unset:
                 problems.warnings.append(entry.problem(_UNSET))
-        elif name in variables:
-            found[name] = variables[name]
+        elif name and (inherited := _inherit(name, variables, problems)) is not None:
+            found[name] = inherited
+
+
+def _inherit(name: str, variables: Mapping[str, str], problems: Problems) -> str | None:
+    """Return the value of an entry that has only a name, and record it as a reference."""
+    value = variables.get(name)
+    if value != "":
+        problems.references[name] = value is not None
+    return value
 
 
 def _value(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
@@ -106,14 +115,16 @@ def _value(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
     return substitute(text.partition(" #")[0].rstrip(_SPACES), variables, unset)
 
 
-def _add_raw_entries(found: dict[str, str], text: str, variables: Mapping[str, str]) -> None:
+def _add_raw_entries(
+    found: dict[str, str], text: str, variables: Mapping[str, str], problems: Problems
+) -> None:
     """Parse the format of `docker run --env-file`, which has no quotes and no interpolation."""
     for line in text.split("\n"):
         name, has_value, value = line.removesuffix("\r").lstrip().partition("=")
         if has_value and not name.startswith("#"):
             found[name] = value
-        elif name in variables:
-            found[name] = variables[name]
+        elif (inherited := _inherit(name, variables, problems)) is not None:
+            found[name] = inherited
 
 
 def service_environment(
@@ -128,7 +139,7 @@ def service_environment(
     arguments are those of `read_env_files`.
     """
     own = {
-        name: variables.get(name) if value.is_null else value.text()
+        name: _inherit(name, variables, problems) if value.is_null else value.text()
         for name, value in as_mapping(service.at("environment"), "=").entries().items()
     }
     known = {name: value for name, value in own.items() if value is not None}

@@ -45,16 +45,20 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
         value = substitute(value, variables, unset)
     except ValueError as error:
         problems.add(tree.problem(str(error)))
-    referenced = _REFERENCE.findall(str(tree.value))
-    problems.references |= {name: True for name in referenced if variables.get(name)}
+    problems.references |= references_in(str(tree.value), variables, unset)
     for name in unset:
-        problems.references[name] = False
         if not re.search(rf"\$\{{{name}|(?<![^\W_])\${name}", str(tree.value)):
             problems.warnings.append(tree.problem(_UNSET_IN_WORD))  # as in the password `pa$sword`
             continue
         message = f"variable {name} is not set, so it is empty: set it, or write $$ for a literal $"
         problems.warnings.append(Problem(Location(tree.location.file, 0), "", message))
     return tree.with_value(value)
+
+
+def references_in(text: str, variables: Mapping[str, str], unset: list[str]) -> dict[str, bool]:
+    """Return the `Problems.references` of a string, given the `unset` names from `substitute`."""
+    with_value = {name: True for name in _REFERENCE.findall(text) if variables.get(name)}
+    return with_value | dict.fromkeys(unset, False)
 
 
 def escaped(value: object) -> object:

@@ -104,6 +104,8 @@ class Stack:
     """For each service name, the `ContainerSpec` fields that each of its steps replaces."""
     unset_variables: tuple[Problem, ...] = ()
     """The references to unset variables in the services' `env_file` files."""
+    references: Mapping[str, bool] = field(default_factory=dict[str, bool])
+    """The `Problems.references` of the Compose files and of the services' environments."""
     secret_paths: dict[str, str] = field(default_factory=dict[str, str])
     """The path of each secret's file, by secret name, in a form that all checkouts share."""
     missing_secrets: list[MissingSecret] = field(default_factory=list[MissingSecret])
@@ -167,6 +169,7 @@ def translate(
         dependencies=dependencies,
         pre_start=pre_start,
         unset_variables=tuple(problems.warnings),
+        references={**project.references, **problems.references},
         file_modes={key: mode_of(path) for key, path in _file_paths(stack, project)},
     )
 

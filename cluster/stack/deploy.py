@@ -68,7 +68,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
         observed = observe(daemon, inputs)
         plan = _decide_and_try(daemon, inputs, observed, messages)
         history = History(daemon, stack.name)
-        check_variables(history, project)
+        check_variables(history, stack)
         check_history(history, plan, start)
         if options.is_dry_run:
             _print_dry_run(plan, builds)

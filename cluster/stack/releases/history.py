@@ -30,6 +30,7 @@ from cluster.client.release_configs import (
     own_services,
     read_releases,
     stack_state,
+    variable_labels,
 )
 from cluster.client.specs import image_of
 from cluster.compose.fields import SOURCE_LABEL
@@ -91,21 +92,21 @@ class History:
         commit: str,
         *,
         is_rolled_back: bool,
-        variables: Sequence[str] = (),
         start: int = UNKNOWN_START,
         depends_on: DependsOn | None = None,
+        variables: Sequence[str] | None = None,
     ) -> int:
         """Store the stack's services as a new release, and return its number.
 
-        For the last two arguments, see `save`.
+        For the last three arguments, see `save`.
         """
         specs = self.state.specs
-        content = {"Images": images, "User": user, "Commit": commit, "Variables": variables}
+        content = {"Images": images, "User": user, "Commit": commit}
         data = json.dumps({**content, "Specs": {name: it.raw() for name, it in specs.items()}})
         keeps = config_ids(*specs.values()) | {digest_of(image_of(it)) for it in specs.values()}
         labels = {STACK_LABEL: self.stack, RELEASE_KEEPS_LABEL: " ".join(sorted(keeps)).strip()}
         labels |= outcome_labels(result, is_rolled_back=is_rolled_back)
-        labels |= start_labels(start) | depends_on_labels(depends_on)
+        labels |= start_labels(start) | depends_on_labels(depends_on) | variable_labels(variables)
         first = self.releases[-1].number + 1 if self.releases else 1
         for number in range(first, first + NUMBERS_TRIED_MAX):
             body = {
@@ -123,17 +124,21 @@ class History:
         raise CliError(f"other configs have the names from {self.stack}.release.{first} on")
 
     def save(
-        self, release: Release, start: int = UNKNOWN_START, depends_on: DependsOn | None = None
+        self,
+        release: Release,
+        start: int = UNKNOWN_START,
+        depends_on: DependsOn | None = None,
+        variables: Sequence[str] | None = None,
     ) -> None:
         """Store the result of a release and whether it was rolled back, if they have changed.
 
         A command that records no release of its own also passes its `start` and, if it has read a
-        Compose file, the file's `depends_on`.
+        Compose file, the file's `depends_on` and the names of its `variables` that have a value.
         """
         config = release.config
         old = release.config.fields("Spec.Labels")
         labels = old | outcome_labels(release.result, is_rolled_back=release.is_rolled_back)
-        labels |= start_labels(start) | depends_on_labels(depends_on)
+        labels |= start_labels(start) | depends_on_labels(depends_on) | variable_labels(variables)
         if labels != old:
             query = {"version": str(config.number("Version.Index"))}
             body = {"Name": config.text("Spec.Name"), "Labels": labels}

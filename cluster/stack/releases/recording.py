@@ -11,7 +11,7 @@ from cluster.client.errors import CliError
 from cluster.client.json_object import JsonObject
 from cluster.client.release import Result
 from cluster.client.specs import CONTAINER, image_of
-from cluster.compose.project import Project
+from cluster.compose.stack import Stack
 from cluster.model.syntax.text import short_image
 from cluster.stack.inputs import Inputs
 from cluster.stack.plan import Plan
@@ -64,7 +64,7 @@ def check_history(history: History, plan: Plan, start: int) -> None:
             )
 
 
-def check_variables(history: History, project: Project) -> None:
+def check_variables(history: History, stack: Stack) -> None:
     """Check that no variable is empty by omission, as after a deployment without its `.env` file.
 
     Raises:
@@ -73,7 +73,7 @@ def check_variables(history: History, project: Project) -> None:
     if not history.releases:
         return
     last = history.releases[-1]
-    if lost := [it for it in last.variables if project.references.get(it) is False]:
+    if lost := [it for it in last.variables if stack.references.get(it) is False]:
         raise CliError(
             f"failed to deploy {history.stack}: release {last.number} had a value for "
             f"{', '.join(lost)}, which is not set. Set it, or write `${{{lost[0]}:-}}` in the "
@@ -139,6 +139,7 @@ def _record(
     images = sorted({plan.images[str(it["Name"])].reference for it in inputs.stack.services})
     last = before.releases[-1] if before.releases else None
     depends_on = inputs.stack.dependencies
+    variables = [name for name, has_value in inputs.stack.references.items() if has_value]
     if plan.has_changes() or last is None:
         record.commit = inputs.commit
         record.number = after.add(
@@ -147,16 +148,16 @@ def _record(
             _user(),
             inputs.commit,
             is_rolled_back=is_rolled_back,
-            variables=sorted(name for name, is_set in inputs.project.references.items() if is_set),
             start=start,
             depends_on=depends_on,
+            variables=variables,
         )
         if last:
             before.save(last)
     else:
         if result is Result.SUCCEEDED and last is before.current and last.images == images:
             last = replace(last, result=result)  # its services have recovered
-        before.save(last, start, depends_on)
+        before.save(last, start, depends_on, variables)
         if after.current:
             record.number = after.current.number
             record.commit = after.current.commit
