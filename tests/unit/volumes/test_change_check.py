@@ -45,7 +45,7 @@ def source_in_memory() -> Generator[Path]:
 
 @pytest.fixture(params=[0, 601], ids=["recent files", "old files"])
 def age_s(request: pytest.FixtureRequest) -> int:
-    return request.param
+    return int(request.param)
 
 
 def later_by(age_s: int) -> str:

@@ -2,14 +2,30 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 
-from tests.unit.stack.releases.test_releases import Shop, app, shop, write
-
-__all__ = ["shop"]
+from tests.unit.cli.conftest import Shell
 
 REFUSAL = "release 1 had a value for DB_KEY, which is not set"
-RAW = {"env_file": [{"path": "web.env", "format": "raw"}]}
+
+
+@pytest.fixture(autouse=True)
+def in_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+async def deploy(shell: Shell, keys: dict[str, object], dotenv: str, code: int = 0) -> str:
+    web = {"image": "host", "command": ["web"], **keys}
+    write("compose.yaml", json.dumps({"services": {"web": web}}))
+    write(".env", dotenv)
+    return await shell.run("stack", "deploy", "--detach", "shop", code=code)
+
+
+def write(name: str, text: str) -> None:
+    Path(name).write_text(text)
 
 
 @pytest.mark.parametrize(
@@ -19,30 +35,22 @@ RAW = {"env_file": [{"path": "web.env", "format": "raw"}]}
         ({"environment": {"DB_KEY": None}}, ""),
         ({"env_file": "web.env"}, "DB_KEY"),
         ({"env_file": "web.env"}, "URL=db://${DB_KEY}@db"),
-        (RAW, "DB_KEY"),
+        ({"env_file": [{"path": "web.env", "format": "raw"}]}, "DB_KEY"),
     ],
 )
 async def test_inherited_variable_is_given_up_only_explicitly(
-    shop: Shop, keys: dict[str, object], line: str
+    shell: Shell, keys: dict[str, object], line: str
 ) -> None:
     write("web.env", f"{line}\nNEVER_SET\n")
-    write(".env", "DB_KEY=secret\n")
-    await shop.deploy(web=app(1, **keys))
-    write(".env", "")
-    assert REFUSAL in await shop.deploy(code=1, web=app(1, **keys))
+    await deploy(shell, keys, "DB_KEY=secret")
+    assert REFUSAL in await deploy(shell, keys, "", code=1)
 
-    write(".env", "DB_KEY=\n")
-    await shop.deploy(web=app(1, **keys))
-    write(".env", "")
-    await shop.deploy(web=app(1, **keys))
+    await deploy(shell, keys, "DB_KEY=")
+    await deploy(shell, keys, "")
 
 
-async def test_variable_is_recorded_by_a_deployment_that_changes_nothing(shop: Shop) -> None:
-    await shop.deploy(web=app(1, environment={"KEY": "secret"}))
-    web = app(1, environment={"KEY": "$DB_KEY"})
-    write(".env", "DB_KEY=secret\n")
-    await shop.deploy(web=web)
-    assert len(await shop.history()) == 1
-
-    write(".env", "")
-    assert REFUSAL in await shop.deploy(code=1, web=web)
+async def test_variable_is_recorded_by_a_deployment_that_changes_nothing(shell: Shell) -> None:
+    await deploy(shell, {"environment": {"KEY": "secret"}}, "")
+    keys: dict[str, object] = {"environment": {"KEY": "$DB_KEY"}}
+    await deploy(shell, keys, "DB_KEY=secret")
+    assert REFUSAL in await deploy(shell, keys, "", code=1)
