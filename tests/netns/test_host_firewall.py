@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import socket
 from contextlib import suppress
@@ -14,15 +15,16 @@ from pathlib import Path
 import pytest
 
 from dataplane.addressing import Address
-from dataplane.kernel import netns
+from dataplane.kernel import netns, tuntap
 from dataplane.kernel.names import ADMITTED_PRIORITY
 from dataplane.plan import NodePlan
 from tests.netns import commands
 from tests.netns.conftest import ON_ANY_KERNEL
 from tests.netns.dual_stack import add_lan6
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
+from tests.netns.packets import datagram
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
-from tests.support.prerequisites import program, requires
+from tests.support.prerequisites import TUN, program, requires
 
 pytestmark = requires(program("nft"), program("iptables"), program("ip"), program("tc"))
 WEB, FOREIGN = Replica("web", 2, 12), Replica("foreign", 1, 11)
@@ -210,3 +212,35 @@ async def test_host_is_left_alone_until_it_has_a_firewall_and_after_leaving(thre
 
     await three.nodes[1].apply(NodePlan())
     assert redirected() == []
+
+
+async def test_uplink_may_be_a_bridge_whose_frames_pass_the_firewall(three: Lab) -> None:
+    shell(
+        three,
+        f"""
+        ip link add br0 up type bridge nf_call_iptables 1
+        ip address flush dev eth0; ip link set eth0 master br0
+        ip address add {underlay(1)}/24 dev br0
+        """,
+    )
+    await start(three, NFTABLES.replace("eth0", "br0"))
+    assert await seen_clients(three.nodes[3].namespace, underlay(1)) == {str(underlay(3))}
+    assert await is_closed(three.client, underlay(1))
+
+
+@requires(TUN)
+async def test_port_can_be_allowed_on_a_vpn_without_ethernet_headers(three: Lab) -> None:
+    node, laptop = three.nodes[1].namespace, IPv4Address("172.30.0.2")
+    vpn = netns.run_in_namespace(node, lambda: tuntap.open_device("vpn0", tuntap.Mode.TUN))
+    with os.fdopen(vpn, "wb", buffering=0) as tunnel:
+        shell(three, "ip address add 172.30.0.1/24 dev vpn0; ip link set vpn0 up")
+        shell(three, NFTABLES)
+        await three.apply(WORLD)
+        with netns.open_socket_in(three.sandbox(WEB), socket.AF_INET, socket.SOCK_DGRAM) as bound:
+            bound.setblocking(False)
+            bound.bind(("0.0.0.0", UDP_PORT))
+            tunnel.write(datagram(laptop, underlay(1), b"denied", PUBLISHED))
+            shell(three, "nft insert rule inet host input iifname vpn0 accept")
+            tunnel.write(datagram(laptop, underlay(1), b"allowed", PUBLISHED))
+            received = asyncio.get_running_loop().sock_recv(bound, 100)
+            assert await asyncio.wait_for(received, 5) == b"allowed"
