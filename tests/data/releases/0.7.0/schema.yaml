@@ -181,7 +181,6 @@ cluster.ca.tls:
   ALPN_HTTP: [http/1.1, true, null]
   ALPN_RAFT: [hivewire-raft/1, true, null]
 cluster.compose.fields:
-  IMAGE_LABEL: [com.docker.stack.image, true, null]
   SOURCE_LABEL: [com.docker.stack.source, true, null]
 cluster.consensus.members.EntryKind:
   COMMAND: ['0', false, null]
@@ -369,6 +368,15 @@ cluster.consensus.storage.wal._Vote:
   (tag): ['3', false, null]
   term: [int at 0, false, null]
   voted_for: [none | str at 1, false, null]
+cluster.control.recovery.roster.Access:
+  credentials: [vartuple(str), true, null]
+  removed: [vartuple(str), true, null]
+cluster.control.recovery.roster.Roster:
+  access: [Access, false, null]
+  bindings: [vartuple(VolumeBinding), false, null]
+  index: [int, false, null]
+  resumed_index: [int, false, null]
+  unconfirmed: [vartuple(str), false, null]
 cluster.control.standalone.containers.ConnectContainer:
   id: [str, false, null]
   network: [NetworkAttachmentSpec, false, null]
@@ -401,6 +409,7 @@ cluster.control.standalone.guests.AttachGuest:
   name: [str, false, null]
   network: [str, false, null]
 cluster.control.volumes.removal.RemovalPermit:
+  is_bound: [bool, true, null]
   is_stale: [bool, true, null]
   version: [int, true, null]
 cluster.control.volumes.removal.VolumeRemoval:
@@ -433,7 +442,7 @@ cluster.dispatch.messages.FullAssignment:
 cluster.dispatch.messages.Heartbeat:
   allowance_s: [float(ge=0 le=30.0), true, null]
   conditions: [frozenset(Condition), true, null]
-  faults: [vartuple(Fault max_length=544), true, null]
+  faults: [vartuple(Fault max_length=560), true, null]
   is_restarting: [bool, true, null]
   number: [int, false, null]
 cluster.dispatch.messages.HeartbeatAck:
@@ -465,6 +474,7 @@ cluster.dispatch.messages.Registration:
   data_address: [str, true, null]
   description: [NodeDescription, false, null]
   gossip_port: [int, true, null]
+  roster: [bytes, true, null]
 cluster.dispatch.messages.Removed:
   directory: [vartuple(tuple(str str)), true, null]
   files: [vartuple(str), true, null]
@@ -568,6 +578,7 @@ cluster.endpoint_records.records._Body:
   address: [bytes(min_length=4 max_length=16) | none at 7, false, null]
   aliases: [list(str(max_length=191) max_length=64) at 9, false, null]
   allocation: [int(ge=0) at 4, false, null]
+  follows_firewall: [bool at 16 = False, true, null]
   gateway_address: [bytes(min_length=4 max_length=16) | none at 11, false, null]
   hostname: [str(max_length=191) at 10, false, null]
   is_guest: [bool at 13 = False, true, null]
@@ -684,6 +695,7 @@ cluster.model.assignment.ClusterInfo:
   level: [int, true, null]
   node_addresses: [vartuple(str), true, null]
   nodes: [vartuple(NodeInfo), true, null]
+  roster: [bytes, true, null]
   serves_ipv6: [bool, true, null]
 cluster.model.assignment.DirectoryEntry:
   aliases: [vartuple(str), true, null]
@@ -746,6 +758,7 @@ cluster.model.assignment.ServiceInfo:
   allows_local_restart: [bool, true, null]
   endpoint: [Endpoint, false, null]
   endpoint_mode: [EndpointMode, false, null]
+  follows_firewall: [bool, true, null]
   has_one_replica: [bool, true, null]
   https_port: [int, true, null]
   id: [str, false, null]
@@ -778,6 +791,7 @@ cluster.model.cluster.Cluster:
   meta: [Meta, true, 0]
   next_ca: [NextCa | none, true, 0]
   past_validity_s: [float, true, 0]
+  recovery: [Recovery | none, true, 0]
   spec: [ClusterSpec, false, 0]
   subnet_size: [int, true, 0]
   unlock_key: [bytes, true, 0]
@@ -812,6 +826,15 @@ cluster.model.cluster.JoinTokens:
 cluster.model.cluster.NextCa:
   is_signing: [bool, true, 0]
   root: [RootCa, false, 0]
+cluster.model.cluster.Recovery:
+  awaited: [vartuple(str), true, 0]
+  credentials: [vartuple(str), true, 0]
+  is_restore: [bool, true, 0]
+  is_waiting: [bool, true, 0]
+  known_index: [int, false, 0]
+  manager: [str, false, 0]
+  resumed_index: [int, false, 0]
+  unconfirmed: [vartuple(str), true, 0]
 cluster.model.cluster.RootCa:
   certificate: [bytes, false, 0]
   key: [bytes, false, 0]
@@ -864,6 +887,7 @@ cluster.model.container.Mount:
   creates_source: [bool = False, true, 0]
   driver: [str = '', true, 0]
   driver_options: [vartuple(tuple(str str)) = (), true, 0]
+  gid: [int = 0, true, 4]
   is_executable: [bool = False, true, 0]
   is_not_copied: [bool = False, true, 0]
   is_read_only: [bool = False, true, 0]
@@ -876,6 +900,7 @@ cluster.model.container.Mount:
   source: [str = '', true, 0]
   subpath: [str = '', true, 0]
   target: [str, false, 0]
+  uid: [int = 0, true, 4]
 cluster.model.container.MountKind:
   BIND: ['''bind''', false, null]
   TMPFS: ['''tmpfs''', false, null]
@@ -920,6 +945,7 @@ cluster.model.faults.FaultKind:
   NOT_LISTENING: ['''not-listening''', false, null]
   NO_RESPONSES: ['''no-responses''', false, null]
   PATH_NOT_MOUNTED: ['''path-not-mounted''', false, null]
+  PORTS_DENIED: ['''ports-denied''', false, null]
   PORT_TAKEN: ['''port-taken''', false, null]
   RAFT_DAMAGED: ['''raft-damaged''', false, null]
   SERVER_ERRORS: ['''server-errors''', false, null]
@@ -1007,7 +1033,9 @@ cluster.model.label_names:
   CONTAINER_NAME_LABEL: [com.docker.stack.container-name, true, null]
   DEVICES_LABEL: [hivewire.devices, true, null]
   HTTPS_LABEL: [hivewire.https, true, null]
+  IMAGE_LABEL: [com.docker.stack.image, true, null]
   JOB_OF_LABEL: [hivewire.job-of, true, null]
+  PULL_POLICY_LABEL: [com.docker.stack.pull-policy, true, null]
   READY_LABEL: [hivewire.ready, true, null]
   SCHEDULE_LABEL: [hivewire.schedule, true, null]
   STACK_LABEL: [com.docker.stack.namespace, true, null]
@@ -1074,6 +1102,7 @@ cluster.model.local_image.ImageCopies:
 cluster.model.local_image.ImageTag:
   digest: [str, false, 0]
   image_id: [str, true, 0]
+  is_reserved: [bool, true, 4]
   is_unconfirmed: [bool, true, 0]
   node: [str, false, 0]
   platform: [Platform, true, 0]
@@ -1272,6 +1301,7 @@ cluster.model.service.RunResult:
   error: [str, true, 0]
 cluster.model.service.Service:
   endpoint: [Endpoint | none, true, 0]
+  follows_firewall: [bool, true, 4]
   granted_images: [vartuple(str), true, 2]
   id: [str, false, 0]
   meta: [Meta, true, 0]
@@ -1435,9 +1465,11 @@ cluster.model.task.Reason:
   OUT_OF_MEMORY: ['''out-of-memory''', false, null]
   PORT: ['''port''', false, null]
   RESOURCES: ['''resources''', false, null]
+  SECOND_WRITER: ['''second-writer''', false, null]
   STORAGE: ['''storage''', false, null]
   TIME_ZONE_FILE: ['''time-zone-file''', false, null]
   UNHEALTHY: ['''unhealthy''', false, null]
+  UNKNOWN_HEIR: ['''unknown-heir''', false, null]
   VOLUME: ['''volume''', false, null]
 cluster.model.task.SlotHistory:
   attempts: [vartuple(float), true, 0]
@@ -1449,8 +1481,10 @@ cluster.model.task.Task:
   allocation: [int, true, 0]
   attachments: [vartuple(Attachment), true, 0]
   container: [ContainerSettings | none, true, 0]
+  data: [TaskData, true, 4]
   desired_state: [TaskState, true, 0]
   earlier_restarts: [int, true, 0]
+  follows_firewall: [bool, true, 4]
   gateway_host: [int, true, 0]
   generic_resources: [vartuple(GenericResource), true, 0]
   guest: [GuestSpec | none, true, 0]
@@ -1458,6 +1492,7 @@ cluster.model.task.Task:
   host_ports: [none | vartuple(PortSpec), true, 0]
   id: [str, false, 0]
   interfaces: [vartuple(str), true, 0]
+  is_data_reviewed: [bool, true, 4]
   is_removed_at_end: [bool, true, 0]
   is_run_requested: [bool, true, 0]
   is_update: [bool, true, 0]
@@ -1494,6 +1529,7 @@ cluster.model.task.TaskState:
   STARTING: ['448', false, null]
 cluster.model.task.TaskStatus:
   attempts: [vartuple(float), true, 0]
+  data: [TaskData, true, 4]
   error: [str, true, 0]
   exit_code: [int, true, 0]
   is_opening: [bool, true, 0]
@@ -1506,16 +1542,22 @@ cluster.model.task.TaskStatus:
   run: [int, true, 0]
   state: [TaskState, true, 0]
   timestamp: [float, true, 0]
+cluster.model.task_data.TaskData:
+  directories: [vartuple(str), true, 0]
+  is_on_network: [bool, true, 0]
+  volumes: [vartuple(tuple(str str)), true, 0]
 cluster.model.volume.VolumeBinding:
   exported_hostnames: [vartuple(tuple(str str)), true, 3]
   hostname: [str, true, 3]
   image: [str, true, 3]
   is_released: [bool, true, 0]
+  is_superseded: [bool, true, 4]
   node: [str, false, 0]
   node_name: [str, false, 0]
   restored_since: [vartuple(str), true, 3]
   service: [str, false, 0]
   slot: [int, false, 0]
+  target: [str, true, 4]
   volume: [str, false, 0]
 cluster.model.volume.VolumeMove:
   id: [str, false, 0]
@@ -1687,6 +1729,7 @@ cluster.state.changes.CHANGES:
   SetNodeState: ['15', false, null]
   SetOutage: ['45', false, null]
   SetPlacement: ['40', false, null]
+  SetTaskData: ['46', false, null]
   SetTurn: ['44', false, null]
   SetUpdateStatus: ['17', false, null]
 cluster.state.changes.ChangeContainer:
@@ -1813,6 +1856,10 @@ cluster.state.changes.SetPlacement:
   id: [str, false, 0]
   placement: [Placement, false, 0]
   spec_version: [int, false, 0]
+cluster.state.changes.SetTaskData:
+  data: [TaskData, false, 0]
+  id: [str, false, 0]
+  is_reviewed: [bool, true, 0]
 cluster.state.changes.SetTurn:
   is_waiting: [bool, false, 0]
   manager: [str, false, 0]
@@ -2031,6 +2078,7 @@ dataplane.kernel.host.forwarding6._Settings:
   forwarding: [frozenset(str), true, null]
   is_pending: [bool, true, null]
 dataplane.kernel.names:
+  ADMITTED_PRIORITY: ['4857:2', true, null]
   EGRESS_TABLE: [hivewire_egress_, true, null]
   FILTER_TABLE: [hivewire_filter, true, null]
   FLOATING_METRIC: ['18519', true, null]
@@ -2058,6 +2106,7 @@ dataplane.kernel.names:
   PROBE_PORT: ['7946', true, null]
   PROXY_MARK: ['1213665280', true, null]
   PROXY_ROUTE_TABLE: ['18520', true, null]
+  REINJECTION_PRIORITY: ['18519', true, null]
   REJECT_ADDRESS: [127.72.87.1, true, null]
   REJECT_ADDRESSES: ['127.72.87.1 ::1', true, null]
   REMOVAL_GROUP: ['18520', true, null]
@@ -2070,6 +2119,7 @@ dataplane.kernel.names:
   SOURCE_MARK: ['1213673472', true, null]
   TABLE: [hivewire, true, null]
   TEMPORARY_TUNNEL_PREFIX: [hw-vx, true, null]
+  UNDECIDED_PRIORITY: ['4857:1', true, null]
   UPLINK_MAC: ['02:fe:01:00:00:01', true, null]
   WIREGUARD_DEVICE: [hw-wg, true, null]
   egress_table: [hivewire_egress_task, true, null]
