@@ -36,8 +36,8 @@ def database() -> Generator[Database]:
         yield running
 
 
-def command_of(database: Database, client: str, node: str = "m1") -> Callable[..., str]:
-    host = database.lab[node]
+def command_of(database: Database, client: str) -> Callable[..., str]:
+    host = database.lab["m1"]
     return host.docker if client == "docker" else host.hivewire
 
 
@@ -70,7 +70,7 @@ def test_other_service_waits_and_container_is_refused(database: Database, client
     command(f"service create --detach --name rival --mount src={VOLUME},dst={DATA} postgres")
     wait_for_error(database, "rival", f"{SERVICE}.1")
     run = f"run --rm --volume {VOLUME}:{DATA} postgres"
-    assert LINE in command_of(database, client, "w1")(run, status=125)
+    assert LINE in database.lab["w1"].docker(run, status=125)
     assert not database.lab["w1"].docker("ps --all --quiet --filter status=created")
     restart_and_check(database)
     command("service rm rival")

@@ -20,6 +20,8 @@ from tests.system.compose_life_cycle.images import CONFIGURATIONS, probe_image
 
 _COMMAND_TIMEOUT_S = 240
 _RESOLVER = f"nameserver {GATEWAY}\\nsearch lan.test\\n"
+_REPORTS = Path("/run/reports")
+"""A directory outside /run would count as data, which replicas do not share by default."""
 _WITH_FIXED_RESOLVER = (
     f"printf '{_RESOLVER}' >/run/resolv.conf; mount --bind /run/resolv.conf /etc/resolv.conf; "
     'exec "$@"'
@@ -69,7 +71,7 @@ class Engine:
         return done.returncode == 0
 
     def _reports(self, project: str) -> Path:
-        return self.node.data_root.parent / "reports" / project
+        return _REPORTS / project
 
 
 @contextmanager
@@ -80,7 +82,10 @@ def _host(hidden: Sequence[Path] = ()) -> Generator[tuple[Node, Registry]]:
 
     with running_lab(workers=0, prepare=prepare) as lab:
         lab.registry.images |= {f"{it}:latest": probe_image(it) for it in CONFIGURATIONS}
-        yield lab["m1"], lab.registry
+        node = lab["m1"]
+        on_disk = node.data_root.parent / "reports"
+        node.run(f"mkdir {on_disk} {_REPORTS}; mount --bind {on_disk} {_REPORTS}")
+        yield node, lab.registry
 
 
 @contextmanager
