@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping
 
 from cluster.compose.fields import Json, non_empty
 from cluster.compose.tree import YamlNode
-from cluster.model.port_labels import (
+from cluster.model.syntax.host_port import PORT_MAX
+from cluster.model.syntax.port_labels import (
     HostBinding,
     split_short_port,
     with_addresses,
     without_brackets,
 )
-from cluster.model.syntax.host_port import PORT_MAX
 
 
 def read_ports(node: YamlNode) -> list[Json]:

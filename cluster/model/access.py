@@ -25,10 +25,10 @@ from cluster.model.ids import NetworkId, NodeId
 from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX
 from cluster.model.network import ENCRYPT_INGRESS, Network
-from cluster.model.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
 from cluster.model.stack.names import fitted_name
 from cluster.model.syntax.label_values import read_restriction
+from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 

@@ -30,7 +30,6 @@ from cluster.model.label_names import (
     SCHEDULE_LABEL,
     ZONE_LABEL,
 )
-from cluster.model.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.protocol_level import Since
 from cluster.model.syntax.devices import DEVICES_MAX, Device, parse_devices
 from cluster.model.syntax.label_values import (
@@ -44,6 +43,7 @@ from cluster.model.syntax.label_values import (
     one_of,
     read_labels,
 )
+from cluster.model.syntax.port_labels import ADDRESS, FROM, PORT_LABEL, port_label, split_port_label
 from cluster.model.syntax.schedule import SCHEDULE, TIMEZONE
 from dataplane.egress import DESTINATIONS_MAX, EgressPolicy, parse_destination
 
@@ -309,8 +309,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             AT_MOST_ONE_LABEL,
             BOOLEAN,
             "Prevents two tasks of the same replica from running at the same time.",
-            default="`true` for node-bound services without shared volumes, and for a single "
-            "replica that writes to a network file system",
+            default="`true` for unshared local data, and for a single replica on a network file system",
         ),
     ] = None
     """None leaves it to the task's mounts. Use `volume.is_at_most_one` for the result."""

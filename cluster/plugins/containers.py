@@ -17,7 +17,7 @@ from cluster.client.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.json_object import JsonObject, decode
 from cluster.linux.default_paths import API_SOCKET_NAME, default_run_root
-from cluster.model.port_labels import HostBinding, with_addresses
+from cluster.model.syntax.port_labels import HostBinding, with_addresses
 
 CONTAINER_LABEL = "hivewire.attach.container"
 """Label whose value is `CONTAINER_ID/INTERFACE`."""

@@ -129,10 +129,7 @@ class ServicePlanner:
     def review(self, draft: Step, result: JsonObject) -> Step:
         """Return a step with its differences from the deployed service, given a trial's result."""
         name = draft.change.name
-        if result.flag("StopsParent"):
-            self._check_interruptible(name)
-        if result.get("IsImageLocal") is False:
-            self._check_pullable(name)
+        self._check_trial_result(name, result)
         if name not in self._existing:
             return draft
         lines: list[str] = []
@@ -254,6 +251,13 @@ class ServicePlanner:
             if volumes := contested_volumes(self._specs[name], old):
                 reason = _RENAMED.format(old.text("Name"), min(volumes))
                 self._report.reject("service", name, reason)
+
+    def _check_trial_result(self, name: str, result: JsonObject) -> None:
+        """Reject a service that the managers accept, but its Compose file does not allow."""
+        if result.flag("StopsParent"):
+            self._check_interruptible(name)
+        if result.get("IsImageLocal") is False:
+            self._check_pullable(name)
 
     def _check_interruptible(self, job: str) -> None:
         """Reject a job that needs its parent's volume, unless the parent can pause for it."""

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import click
 
-from cluster.model.port_labels import split_short_port, without_brackets
 from cluster.model.syntax.host_port import PORT_MAX, split_host_port
+from cluster.model.syntax.port_labels import split_short_port, without_brackets
 from cluster.model.syntax.units import parse_duration_ns, parse_nano_cpus, parse_size_bytes
 
 

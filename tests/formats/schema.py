@@ -68,6 +68,7 @@ TAGS = (
 )
 MOVED = {
     "cluster.allocation.records": "cluster.endpoint_records.records",
+    "cluster.compose.fields.IMAGE_LABEL": "cluster.model.label_names.IMAGE_LABEL",
     "cluster.compose.fields.STACK_LABEL": "cluster.model.label_names.STACK_LABEL",
     "cluster.control.guests": "cluster.control.standalone.guests",
     "cluster.control.standalone": "cluster.control.standalone.containers",

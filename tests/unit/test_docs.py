@@ -33,7 +33,12 @@ COMPOSE_DEPLOY_KEY = re.compile(
 )
 """Keys of a Compose file, which look like names in the `deploy` package."""
 GENERATED_PATHS = ("docs/_build",)
-NOT_PYTHON_NAMES = {"gossip.secret"}
+NOT_PYTHON_NAMES = {
+    "gossip.secret",
+    "cluster.tar.gz",
+    "cluster.model.assignment.ClusterInfo.reports_nat",
+}
+"""File names, and a deleted field whose removal `formats.md` has to explain."""
 BAD_NAME_EXAMPLES = {"test_disconnect"}
 """Test names that the style guide advises against."""
 LINK = re.compile(r"\]\(\S+\)|https?://\S+")

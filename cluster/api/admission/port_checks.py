@@ -11,9 +11,9 @@ from cluster.model.faults import Fault
 from cluster.model.https import settings as https
 from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
-from cluster.model.port_labels import ADDRESS, FROM, port_label
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec, publishes_sctp
 from cluster.model.standalone import PortRequest
+from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label
 from cluster.state import firewall
 from cluster.state.firewall import Reports
 from cluster.state.guests import displaced_ports, occupied_ports

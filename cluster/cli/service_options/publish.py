@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 
 from cluster.client.json_object import JsonObject
-from cluster.model.port_labels import (
+from cluster.model.syntax.port_labels import (
     ADDRESS,
     HostBinding,
     port_label,

@@ -24,7 +24,7 @@ from cluster.cli.service_options.document import (
 )
 from cluster.cli.service_options.mounts import read_mount
 from cluster.client.json_object import JsonObject
-from cluster.model.port_labels import without_brackets
+from cluster.model.syntax.port_labels import without_brackets
 from cluster.terminal.values import key_values
 
 _Edit = Callable[[JsonObject, Sequence[str], Sequence[str]], object]

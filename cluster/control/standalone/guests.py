@@ -35,9 +35,9 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NetworkId, NodeId, TaskId, is_same_name
 from cluster.model.labels import reject_service_labels
-from cluster.model.port_labels import split_port_label
 from cluster.model.service import HOST_FIREWALLS, NetworkAttachmentSpec, PortSpec, TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec, check_guest
+from cluster.model.syntax.port_labels import split_port_label
 from cluster.model.task import Task, TaskState, guest_state
 from cluster.state.changes import Change, PutGuest
 from cluster.state.guests import guest_ports, guests

@@ -75,7 +75,9 @@ def test_rejecting_ufw_admits_the_cluster_beside_docker(lab: Lab) -> None:
 
 @pytest.mark.remedy("doctor/firewall", "port-closed")
 def test_firewalld_admits_the_cluster(lab: Lab) -> None:
-    ports = " ".join(f"--add-port={it}" for it in ("7946/tcp", "7946/udp", "4789/udp", "30000-32767/tcp"))
+    ports = " ".join(
+        f"--add-port={it}" for it in ("7946/tcp", "7946/udp", "4789/udp", "30000-32767/tcp")
+    )
     administer(lab, f"firewall-offline-cmd {ports}; dbus-daemon --system; firewalld")
     with remedied(lab["w1"], "firewall", "firewalld drops forwarded packets") as remedy:
         administer(lab, remedy.text.partition("As root: ")[2])

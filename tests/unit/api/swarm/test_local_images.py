@@ -16,7 +16,6 @@ from cluster.client.api import Client
 from cluster.control.image_copies import decide
 from cluster.images.reference import parse_reference
 from cluster.model.ids import NodeId
-from cluster.images.reference import parse_reference
 from cluster.model.local_image import RESERVED_TAGS_MAX, ImageCopies, ImageTag
 from cluster.model.node import NodeState, Role
 from cluster.model.service import Platform
