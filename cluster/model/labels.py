@@ -309,7 +309,7 @@ class ServiceSettings(msgspec.Struct, frozen=True, omit_defaults=True):
             AT_MOST_ONE_LABEL,
             BOOLEAN,
             "Prevents two tasks of the same replica from running at the same time.",
-            default="`true` for unshared local data, and for a single replica on a network file system",
+            default="`true` for unshared local data, and for one replica on a network file system",
         ),
     ] = None
     """None leaves it to the task's mounts. Use `volume.is_at_most_one` for the result."""
