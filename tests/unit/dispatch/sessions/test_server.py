@@ -42,7 +42,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.faults import FAULTS_MAX, Fault, FaultKind
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import Condition, NodeDescription, Role
-from cluster.model.protocol_level import Since
+from cluster.model.protocol_level import LEVEL, Since
 from cluster.model.service import TaskSpec
 from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.state.changes import (
@@ -69,6 +69,7 @@ NOW = 1_800_000_000.0
 BEAT_S = 1 / 64
 """A power of two, so that sums have no rounding error."""
 _M = TypeVar("_M")
+NEXT_LEVEL = LEVEL + 1
 
 
 @dataclass
@@ -212,7 +213,9 @@ async def test_node_receives_its_assignment_and_updates(served: Served) -> None:
 
 async def test_node_description_is_proposed_once(served: Served) -> None:
     node = await served.new_node()
-    registration = Registration(NodeDescription("new name"), address="192.0.2.9")
+    registration = Registration(
+        NodeDescription("new name", protocol_level=LEVEL), address="192.0.2.9"
+    )
     end = NodeEnd(served.connect(node))
     await end.send(Hello(registration))
     await wait_until(lambda: served.world.snapshot().nodes[node].address == "192.0.2.9")
@@ -232,7 +235,7 @@ async def test_description_updates_are_rate_limited(served: Served) -> None:
     proposals = len(served.proposed)
     for number in range(3 * DESCRIPTIONS_BURST):
         end = NodeEnd(served.connect(node))
-        await end.send(Hello(Registration(NodeDescription(f"name {number}"))))
+        await end.send(Hello(Registration(NodeDescription(f"name {number}", protocol_level=LEVEL))))
         await end.expect(FullAssignment)
         await end.channel.close(CloseCode.NORMAL, "")
     assert proposals < len(served.proposed) <= proposals + DESCRIPTIONS_BURST
@@ -583,14 +586,14 @@ async def set_level(served: Served, node: NodeId, level: int) -> None:
 async def test_session_is_refused_below_the_protocol_level(
     served: Served, monkeypatch: pytest.MonkeyPatch, *, is_connected: bool
 ) -> None:
-    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+    monkeypatch.setattr(protocol_level, "LEVEL", NEXT_LEVEL)
     node = await served.new_node()
     if is_connected:  # a downgraded node, whose description is not stored in time
         served.has_quorum = False
         end = await served.session(node)
-        await set_level(served, node, 2)
+        await set_level(served, node, NEXT_LEVEL)
     else:
-        await set_level(served, node, 2)
+        await set_level(served, node, NEXT_LEVEL)
         end = NodeEnd(served.connect(node))
         await end.send(Hello(REGISTRATION))
     closed = await end.ended()
@@ -601,8 +604,8 @@ async def test_session_is_refused_below_the_protocol_level(
 async def test_status_above_the_protocol_level_does_not_affect_other_nodes(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol_level, "LEVEL", 2)
-    monkeypatch.setattr(TaskState.FAILED, "since", Since(2, "a new state"), raising=False)
+    monkeypatch.setattr(protocol_level, "LEVEL", NEXT_LEVEL)
+    monkeypatch.setattr(TaskState.FAILED, "since", Since(NEXT_LEVEL, "a new state"), raising=False)
     nodes = [await served.new_node() for _ in range(2)]
     await served.world.propose(*(PutTask(task_on(it, n)) for n, it in enumerate(nodes)))
     liar, honest = [await served.session(node) for node in nodes]
@@ -616,7 +619,7 @@ async def test_status_above_the_protocol_level_does_not_affect_other_nodes(
 
 @dataclass(frozen=True, slots=True)
 class NewDescription(NodeDescription):
-    is_new: Annotated[bool, Since(2, "a new field")] = False
+    is_new: Annotated[bool, Since(NEXT_LEVEL, "a new field")] = False
 
 
 async def test_description_is_repaired_after_a_late_write_of_an_earlier_session(
@@ -625,7 +628,7 @@ async def test_description_is_repaired_after_a_late_write_of_an_earlier_session(
     node = await served.new_node()
     sync = RegistrationSync(
         node=node,
-        registration=Registration(NodeDescription("n", trusted=b"new")),
+        registration=Registration(NodeDescription("n", trusted=b"new", protocol_level=LEVEL)),
         address=LOCALHOST,
         replica=served.world.replica,
         propose=served.propose,
@@ -639,7 +642,9 @@ async def test_description_is_repaired_after_a_late_write_of_an_earlier_session(
     await wait_until(is_current)
     (written,) = served.proposed[-1]
     assert isinstance(written, DescribeNode)
-    await served.propose([replace(written, description=NodeDescription("n", trusted=b"old"))])
+    await served.propose(
+        [replace(written, description=NodeDescription("n", trusted=b"old", protocol_level=LEVEL))]
+    )
     assert not is_current()
     sync.repair_description()
     await wait_until(is_current)
@@ -649,9 +654,9 @@ async def test_description_is_repaired_after_a_late_write_of_an_earlier_session(
 async def test_new_description_field_is_stored_once_the_level_rises(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol_level, "LEVEL", 2)
+    monkeypatch.setattr(protocol_level, "LEVEL", NEXT_LEVEL)
     node, other = await served.new_node(), await served.new_node()
-    reported = NewDescription("new", protocol_level=2, is_new=True)
+    reported = NewDescription("new", protocol_level=NEXT_LEVEL, is_new=True)
     sync = RegistrationSync(
         node=node,
         registration=Registration(reported),
@@ -661,8 +666,10 @@ async def test_new_description_field_is_stored_once_the_level_rises(
         rate_limit=TokenBuckets(rate=1, burst=2),
     )
     running = served.group.create_task(sync.run())
-    await wait_until(lambda: served.world.snapshot().nodes[node].description.protocol_level == 2)
-    await set_level(served, other, 2)
+    await wait_until(
+        lambda: served.world.snapshot().nodes[node].description.protocol_level == NEXT_LEVEL
+    )
+    await set_level(served, other, NEXT_LEVEL)
     sync.repair_description()
     await wait_until(lambda: len(served.proposed) == 2)
     running.cancel()
