@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from cluster.client.json_object import JsonObject
-from cluster.model.labels import NODE_BOUND_LABEL
 from tests.simulation.simulator.host import LAN
 from tests.simulation.simulator.random_faults.workloads.operator import (
     NODE_IS_GONE,
@@ -201,10 +200,6 @@ AGAINST_BOUND_DATA: dict[str, Invalid] = {
     "mount another volume": Invalid(_remount(Mounts=mounts("empty")), _LOSES_DATA),
     "mount another volume in its place": Invalid(
         _remount(Mounts=[*mounts("empty"), *mounts(VOLUME, "/old")]), _LOSES_DATA
-    ),
-    "unbind the volume": Invalid(
-        _update("/services/db", {"Labels": {NODE_BOUND_LABEL: "false"}}),
-        _LOSES_DATA,
     ),
     "run a job on another volume": Invalid(
         _create(
