@@ -35,7 +35,6 @@ from cluster.stack.service_writes import (
     write_service,
 )
 from cluster.stack.stages import Step
-from cluster.stack.storage.shared_volumes import contested_volumes
 from cluster.terminal.service_status import is_job
 from cluster.terminal.spec_changes import SERVICE, change_lines
 
@@ -63,11 +62,6 @@ _SKIP_LOOKUPS = (
 _KEEPS_LOGIN = (
     "it keeps its old registry login, because its last update has not completed. To store the new "
     "one and resume the update, run `hivewire service update --with-registry-auth {}`"
-)
-_RENAMED = (
-    "service {} is no longer in the file, but still writes to the volume {}, and two servers "
-    "corrupt a database. If it was renamed, use --prune. If they can share the volume, set the "
-    "service label hivewire.shared-volumes=true"
 )
 _NOT_INTERRUPTIBLE = (
     "pre_start must stop the service to write to its volume, which requires one replica that "
@@ -100,14 +94,14 @@ class ServicePlanner:
         """The existing services for which `review` has found that they get new tasks."""
 
     def draft_removals(self, *, is_pruned: bool) -> list[Step]:
-        """Return the steps that prune services, or else check that those services can stay."""
+        """Return the steps that prune services."""
+        if not is_pruned:
+            return []
         steps: list[Step] = []
         for name in sorted(self._existing.keys() - self._specs.keys()):
             service = self._existing[name]
-            if not is_pruned:
-                self._check_renamed(service.at("Spec"))
             # A derived job may finish, such as that of a `service run`.
-            elif not (parent_of(service.at("Spec")) and has_active_task(self._daemon, service)):
+            if not (parent_of(service.at("Spec")) and has_active_task(self._daemon, service)):
                 change = StackChange(StackAction.REMOVE, "service", name)
                 remove = partial(self._daemon.delete, f"/services/{segment(service.text('ID'))}")
                 steps.append(Step(change, remove, removed=service.fields("Spec")))
@@ -244,13 +238,6 @@ class ServicePlanner:
         if rejected:
             can_keep_all = all(it.deployed is not None for it in rejected)
             self._report.errors.append(_KEEP_IMAGES if can_keep_all else _SKIP_LOOKUPS)
-
-    def _check_renamed(self, old: JsonObject) -> None:
-        """Reject a new service that would write to a volume while its former self still does."""
-        for name in sorted(self._specs.keys() - self._existing.keys()):
-            if volumes := contested_volumes(self._specs[name], old):
-                reason = _RENAMED.format(old.text("Name"), min(volumes))
-                self._report.reject("service", name, reason)
 
     def _check_trial_result(self, name: str, result: JsonObject) -> None:
         """Reject a service that the managers accept, but its Compose file does not allow."""

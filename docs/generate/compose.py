@@ -96,9 +96,10 @@ with the images that run.
   digest, it runs the image that its node has stored under the tag. That changes if the tag is
   pulled or loaded on that node, if the image is pruned, or if the volume moves.
 - `docker stack deploy` looks up every tag, and the managers refuse the new digest if a service of
-  that tag has data. Pass `--resolve-image changed` to keep the images. That client rejects
-  `pull_policy`, so to follow a tag, add `com.docker.stack.pull-policy: always` to the
-  `deploy.labels` of its services. Both clients accept this label.
+  that tag has data, or if it would run a completed one-off task again. Pass
+  `--resolve-image changed` to keep the images. That client rejects `pull_policy`, so to follow a
+  tag, as a migration must, add `com.docker.stack.pull-policy: always` to the `deploy.labels` of its
+  services. Both clients accept this label.
 
 ## Differences from docker compose
 

@@ -7,6 +7,8 @@ for `db`, which may convert its data for good. These count as asking for it:
 - another `image` in the stack file, or a digest in it;
 - the label `PULL_POLICY_LABEL`.
 
+The same applies to a completed one-off task, which another image would run again.
+
 Invariant: the managers never store another digest than the one in the request.
 """
 
@@ -14,17 +16,22 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator
 
+from cluster.control.slots import is_live
 from cluster.control.volumes.hidden_data import own_bindings
 from cluster.images.reference import is_same_tag
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.label_names import IMAGE_LABEL, PULL_POLICY_LABEL, STACK_LABEL
 from cluster.model.local_image import digest_of
-from cluster.model.service import Service
+from cluster.model.service import Service, ServiceSpec
+from cluster.model.stack.purpose import Purpose
 from cluster.model.syntax.text import short_image
+from cluster.model.task import TaskState
 from cluster.model.volume import keeps_image
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import bindings_of
 
+_KEEP = "To keep the running images, use `docker stack deploy --resolve-image changed`."
 _FOLLOW = (
     f"To follow the tag in every deployment, add `{PULL_POLICY_LABEL}: always` to the "
     "`deploy.labels` of each service that names it"
@@ -45,7 +52,8 @@ def check_moved_tag(service: Service, snapshot: Snapshot, peers: Container[str])
         peers: The services whose own requests the same deployment has passed through a trial.
 
     Raises:
-        FailedPreconditionError: If data would get another image. The harmless remedy is first.
+        FailedPreconditionError: If data or a completed task would get another image. The harmless
+            remedy is first.
     """
     spec = service.spec
     if spec.labels.get(PULL_POLICY_LABEL) == "always":
@@ -53,32 +61,81 @@ def check_moved_tag(service: Service, snapshot: Snapshot, peers: Container[str])
     stored = snapshot.services.get(service.id)
     if stored is None:
         _check_creation(service, snapshot)
+        _check_newcomer(service, snapshot, peers)
         return
-    old, new = stored.spec.task.image, spec.task.image
     written = spec.labels.get(IMAGE_LABEL)
-    is_edited = written not in (None, stored.spec.labels.get(IMAGE_LABEL))
-    if is_edited or STACK_LABEL not in stored.spec.labels or not _is_moved(old, new):
+    if written not in (None, stored.spec.labels.get(IMAGE_LABEL)):
+        _check_newcomer(service, snapshot, peers)
+        return
+    new = spec.task.image
+    if STACK_LABEL not in stored.spec.labels or not _is_moved(stored.spec.task.image, new):
         return
     # Docker's client sends one service at a time, so a migration must not get ahead of its data.
     others = (it for it in _left_behind(stored, new, snapshot) if it.spec.name not in peers)
+    # The commands have the digest, because Docker 28 could look up a private tag only with
+    # `--with-registry-auth`, which makes its request look like a deployment.
     for holder in (stored, *others):
         if has_data(holder, snapshot):
-            tag = new.partition("@")[0]
             name = holder.spec.name
             raise FailedPreconditionError(
-                f"{name} has data and runs {short_image(holder.spec.task.image)}, but this request "
-                f"gives {spec.name} {_described(new)}."
-                "\n  To keep the running images, use `docker stack deploy --resolve-image changed`."
-                f"\n  To upgrade once, run `docker service update --image {tag} {name}`."
+                f"{_conflict(holder, spec)}\n  {_KEEP}"
+                f"\n  To upgrade once, run `docker service update --image {new} {name}`."
+                f"\n  {_FOLLOW}"
+            )
+    # Only a client that lists its services can tell a migration, which others depend on.
+    if spec.name not in peers and _has_completed(stored, snapshot):
+        raise FailedPreconditionError(
+            f"{spec.name} has completed with {short_image(stored.spec.task.image)}, and would run "
+            f"again, because this request gives it {_described(new)}.\n  {_KEEP}"
+            f"\n  To run it once more, run `docker service update --image {new} {spec.name}`."
+            f"\n  To run it for each new image, as a migration, add `{PULL_POLICY_LABEL}: always` "
+            "to its `deploy.labels`"
+        )
+
+
+def _has_completed(service: Service, snapshot: Snapshot) -> bool:
+    """Return whether a service is a one-off task whose latest run has succeeded."""
+    if service.spec.purpose is not Purpose.ONE_OFF or service.spec.is_scheduled:
+        return False
+    tasks = snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+    latest = max(tasks, key=lambda it: it.meta.created_at, default=None)
+    has_succeeded = latest is not None and latest.status.state is TaskState.COMPLETE
+    return has_succeeded and not any(map(is_live, tasks))
+
+
+def _check_newcomer(service: Service, snapshot: Snapshot, peers: Container[str]) -> None:
+    """Check a service that starts to name a tag, which is looked up even if others keep theirs."""
+    spec = service.spec
+    if spec.name in peers or not _is_from_tag(spec):
+        return
+    for holder in _left_behind(service, spec.task.image, snapshot):
+        running = holder.spec.task.image
+        if holder.id != service.id and digest_of(running) and has_data(holder, snapshot):
+            raise FailedPreconditionError(
+                f"{_conflict(holder, spec)}"
+                f"\n  To run the same version, set `image: {running}` for {spec.name}."
                 f"\n  {_FOLLOW}"
             )
 
 
-def _left_behind(stored: Service, image: str, snapshot: Snapshot) -> Iterator[Service]:
+def _is_from_tag(spec: ServiceSpec) -> bool:
+    """Return whether a stack file has chosen a service's image, and by a tag."""
+    is_in_file = STACK_LABEL in spec.labels and not spec.settings.job_of
+    return is_in_file and "@" not in spec.labels.get(IMAGE_LABEL, "")
+
+
+def _conflict(holder: Service, spec: ServiceSpec) -> str:
+    return (
+        f"{holder.spec.name} has data and runs {short_image(holder.spec.task.image)}, but this "
+        f"request gives {spec.name} {_described(spec.task.image)}."
+    )
+
+
+def _left_behind(service: Service, image: str, snapshot: Snapshot) -> Iterator[Service]:
     """Yield the services of the same stack that would be left behind on the tag of `image`."""
     for other in snapshot.services.values():
         labels = other.spec.labels
-        is_in_stack = labels.get(STACK_LABEL) == stored.spec.labels[STACK_LABEL]
+        is_in_stack = labels.get(STACK_LABEL) == service.spec.labels[STACK_LABEL]
         is_kept = labels.get(PULL_POLICY_LABEL) != "always" and "@" not in labels.get(
             IMAGE_LABEL, ""
         )
@@ -89,8 +146,7 @@ def _left_behind(stored: Service, image: str, snapshot: Snapshot) -> Iterator[Se
 def _check_creation(service: Service, snapshot: Snapshot) -> None:
     """Check a service that inherits data, as after `stack rm` or under a new name."""
     spec = service.spec
-    is_from_tag = STACK_LABEL in spec.labels and "@" not in spec.labels.get(IMAGE_LABEL, "")
-    if not is_from_tag or spec.settings.job_of or not has_data(service, snapshot):
+    if not _is_from_tag(spec) or not has_data(service, snapshot):
         return
     last = _last_image(service, snapshot)
     if last and _is_moved(last, spec.task.image):

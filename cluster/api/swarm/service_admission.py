@@ -17,6 +17,7 @@ from cluster.api.admission.egress_checks import running_task_warnings
 from cluster.api.admission.ineffective_settings import check_effects
 from cluster.api.admission.moved_tags import check_moved_tag
 from cluster.api.admission.port_checks import check_addresses_are_kept
+from cluster.api.admission.renamed_services import check_renamed
 from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -82,6 +83,7 @@ class ServiceRequest:
         subject = self.subject
         if isinstance(subject, Service):
             change = create_change(subject, snapshot, now, self.images, self.auth)
+            check_renamed(change.service, snapshot, self.peers, now)
         else:
             current = find_service(snapshot, subject.service)
             check_version(current.meta, subject.version)

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.client.json_object import JsonObject
-from cluster.client.specs import is_job_spec
 from cluster.compose.fields import MOUNTS, Json
 from cluster.model.labels import (
     NEAR_VOLUMES_LABEL,
@@ -61,26 +60,6 @@ def share_directories(spec: Json, volumes: set[str]) -> None:
         return
     if _may_share(service) and set[str]() < _written(service) <= volumes:
         spec.update(_labeled(service, SHARED_VOLUMES_LABEL, "true").fields())
-
-
-def contested_volumes(service: JsonObject, other: JsonObject) -> set[str]:
-    """Return the volumes that two service specs would both write to, without agreeing to share."""
-    for it in (service, other):
-        is_shared = it.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
-        if is_job_spec(it) or is_shared or it.get("Mode.Replicated.Replicas") == 0:
-            return set()
-    return (_written(service) & _written(other)) | (_bound_paths(service) & _bound_paths(other))
-
-
-def _bound_paths(service: JsonObject) -> set[str]:
-    """Return the writable host paths that the cluster treats as a service's volumes."""
-    is_bound = service.fields("Labels").get(NODE_BOUND_LABEL) == "true"
-    mounts = service.items(MOUNTS) if is_bound else ()
-    return {
-        mount.text("Source")
-        for mount in mounts
-        if mount.text("Type") == "bind" and not mount.flag("ReadOnly")
-    }
 
 
 def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> bool:

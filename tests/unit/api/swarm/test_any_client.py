@@ -6,15 +6,19 @@ from base64 import b64encode
 
 import pytest
 
+from cluster.api.admission.renamed_services import SAME_DEPLOYMENT_S
 from cluster.model.label_names import IMAGE_LABEL, PULL_POLICY_LABEL, STACK_LABEL
+from cluster.model.labels import SHARED_VOLUMES_LABEL
 from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
+from cluster.model.task import TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding
-from cluster.state.changes import PutVolumeBinding
+from cluster.state.changes import PutVolumeBinding, ReportStatus
 from tests.fakes.backend import MemoryBackend
-from tests.unit.api.caller import Caller, call_with
+from tests.unit.api.caller import SERIAL_JOB, Caller, call_with
 
 TAG = "postgres:15"
 OLD, NEW = (f"{TAG}@sha256:{it * 64}" for it in "ab")
+LABELS = {STACK_LABEL: "shop", IMAGE_LABEL: TAG}
 DATA = [{"Type": "volume", "Source": "data", "Target": "/data"}]
 
 
@@ -22,7 +26,7 @@ def stacked(
     image: str, name: str = "db", labels: dict[str, str] | None = None, **container: object
 ) -> dict[str, object]:
     """Return a spec as `docker stack deploy` sends it."""
-    labels = {STACK_LABEL: "shop", IMAGE_LABEL: TAG} if labels is None else labels
+    labels = LABELS if labels is None else labels
     task = {"ContainerSpec": {"Image": image, "Mounts": DATA if name == "db" else [], **container}}
     return {"Name": name, "Labels": labels, "TaskTemplate": task}
 
@@ -115,3 +119,92 @@ async def test_outdated_file_restores_no_retired_secret(api: Caller) -> None:
     assert not await send(api, specs[1])
     assert "has a retired value" in await send(api, specs[0])
     assert not await send(api, specs[0], "registryAuthFrom=spec")
+
+
+def seed(image: str, labels: dict[str, str] = LABELS, *, is_job: bool = True) -> dict[str, object]:
+    spec = stacked(image, "seed", labels)
+    if is_job:
+        return {**spec, "Mode": SERIAL_JOB}
+    task = {"ContainerSpec": {"Image": image}, "RestartPolicy": {"Condition": "none"}}
+    return {**spec, "TaskTemplate": task}
+
+
+async def end_tasks(backend: MemoryBackend, state: TaskState) -> None:
+    tasks = backend.snapshot().tasks.values()
+    status = TaskStatus(state, backend.now())
+    await backend.commit([ReportStatus(it.id, it.node, status) for it in tasks])
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+async def test_moved_tag_does_not_repeat_a_completed_task(
+    api: Caller, backend: MemoryBackend, *, is_job: bool
+) -> None:
+    await api.post("/services/create", seed(OLD, is_job=is_job), 201)
+    await end_tasks(backend, TaskState.COMPLETE)
+    assert "would run again" in await send(api, seed(NEW, is_job=is_job))
+    assert not await send(api, seed(OLD, is_job=is_job))
+
+
+@pytest.mark.parametrize(
+    ("state", "labels", "query", "headers"),
+    [
+        (TaskState.FAILED, {}, "", {}),
+        (TaskState.RUNNING, {}, "", {}),
+        (TaskState.COMPLETE, {PULL_POLICY_LABEL: "always"}, "", {}),
+        (TaskState.COMPLETE, {}, "registryAuthFrom=spec", {}),
+        (TaskState.COMPLETE, {}, "", {PEERS_HEADER: "seed web"}),
+    ],
+)
+async def test_one_off_task_follows_its_tag_if_unfinished_or_asked(
+    api: Caller,
+    backend: MemoryBackend,
+    state: TaskState,
+    labels: dict[str, str],
+    query: str,
+    headers: dict[str, str],
+) -> None:
+    await api.post("/services/create", seed(OLD), 201)
+    await end_tasks(backend, state)
+    assert not await send(api, seed(NEW, LABELS | labels), query, headers)
+
+
+async def test_added_migration_gets_no_newer_image_than_the_data(api: Caller) -> None:
+    await api.post("/services/create", stacked(OLD), 201)
+    assert f"`image: {OLD}`" in await api.refused("POST", "/services/create", 400, seed(NEW))
+    await api.post("/services/create", seed(OLD, LABELS | {IMAGE_LABEL: OLD}), 201)
+    assert f"`image: {OLD}`" in await send(api, seed(NEW))
+
+
+async def test_upgrade_command_needs_no_lookup(api: Caller) -> None:
+    await api.post("/services/create", stacked(OLD), 201)
+    assert f"`docker service update --image {NEW} db`" in await send(api, stacked(NEW))
+
+
+async def test_renamed_database_is_refused_until_its_former_self_is_pruned(
+    api: Caller, backend: MemoryBackend
+) -> None:
+    await api.post("/services/create", stacked(OLD), 201)
+    backend.set_time(backend.now() + SAME_DEPLOYMENT_S)
+    renamed = stacked(OLD, "database", Mounts=DATA)
+    assert "use --prune" in await api.refused("POST", "/services/create", 400, renamed)
+    await api.delete("/services/db")
+    await api.post("/services/create", renamed, 201)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "other"),
+    [
+        (0.0, stacked(OLD, "twin", Mounts=DATA)),
+        (SAME_DEPLOYMENT_S, stacked(OLD, "worker", Mounts=DATA, Args=["work"])),
+        (
+            SAME_DEPLOYMENT_S,
+            stacked(OLD, "twin", LABELS | {SHARED_VOLUMES_LABEL: "true"}, Mounts=DATA),
+        ),
+    ],
+)
+async def test_services_of_one_stack_share_a_volume(
+    api: Caller, backend: MemoryBackend, age_s: float, other: dict[str, object]
+) -> None:
+    await api.post("/services/create", stacked(OLD), 201)
+    backend.set_time(backend.now() + age_s)
+    await api.post("/services/create", other, 201)
