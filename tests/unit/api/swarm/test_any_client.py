@@ -158,6 +158,7 @@ async def test_moved_tag_does_not_repeat_a_completed_task(
 async def test_one_off_task_follows_its_tag_if_unfinished_or_asked(
     api: Caller,
     backend: MemoryBackend,
+    *,
     state: TaskState,
     labels: dict[str, str],
     query: str,
