@@ -42,8 +42,11 @@ class ShippedDirectory:
 def shipped_directory(mount: Mount) -> ShippedDirectory | None:
     """Return the shipped directory that a mount stands for, or None if it has no valid label."""
     label = dict(mount.labels).get(SHIPPED_LABEL)
-    if label is None or mount.kind is not MountKind.VOLUME:
-        return None
+    return parse_label(label) if label and mount.kind is MountKind.VOLUME else None
+
+
+def parse_label(label: str) -> ShippedDirectory | None:
+    """Parse a value of `SHIPPED_LABEL`. Return None if it is invalid."""
     try:
         paths = msgspec.json.decode(label, type=list[str])
     except msgspec.DecodeError:

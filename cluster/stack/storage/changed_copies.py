@@ -7,7 +7,6 @@ would not have its effect. Only the user can say which version is right.
 from __future__ import annotations
 
 import tarfile
-from base64 import b64decode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from posixpath import normpath
@@ -25,6 +24,7 @@ from cluster.model.secret_config import CONFIG_BYTES_MAX
 from cluster.model.stack.shipped_directories import shipped_place
 from cluster.stack.images.resolver import NODE_TIMEOUT_S
 from cluster.stack.observations import Observations
+from cluster.stack.storage.shipping import config_data
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +81,7 @@ def _changes(
         if not is_in_use or deployed.get(path) == name or name not in configs:
             continue
         old = configs.get(deployed.get(path, ""), JsonObject({}))
-        versions = (b64decode(old.text("Data")), b64decode(configs[name].text("Data")))
+        versions = (config_data(old), config_data(configs[name]))
         source = str(configs[name].fields("Labels").get(SOURCE_LABEL, name))
         for task in _one_task_per_node(service, tasks):
             yield _Change(spec.text("Name"), task, path, source, versions)

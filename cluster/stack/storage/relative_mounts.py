@@ -7,6 +7,7 @@ read-only configs, or a named volume, which gets copies of the directory's files
 Invariants:
 - A target that is deployed keeps its volume or host path, as long as that may have data.
 - All new targets of one source get the same storage, so that they see the same data.
+- A checkout that lacks a writable directory deletes none of its shipped files.
 - A service gets new storage only if the stack still mounts the data that the service has.
 """
 
@@ -35,7 +36,14 @@ from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.stack.shipped_directories import SHIPPED_LABEL
 from cluster.stack.storage.image_volumes import is_image_volume
 from cluster.stack.storage.shared_volumes import share_directories
-from cluster.stack.storage.shipping import LocalSource, Shipper, container_of, hashed_name, is_below
+from cluster.stack.storage.shipping import (
+    LocalFile,
+    LocalSource,
+    Shipper,
+    container_of,
+    hashed_name,
+    is_below,
+)
 
 _FILE_NAME = re.compile(
     r".*(\.(cfg|cnf|conf|crt|env|ini|js|json|key|pem|php|py|sh|sql|toml|txt|xml|ya?ml)|Caddyfile)"
@@ -51,6 +59,10 @@ _STILL_BOUND = (
     "run `hivewire volume release {volume}`, and deploy again"
 )
 _UNUSED = ", as before. The local files are not shipped: {cause}"
+_LEFT_OUT = (
+    "{name} has no files here, so the deployed ones stay. To delete them, deploy with an empty "
+    "directory"
+)
 _REMEDY = (
     "copy it to a node and mount that absolute path, build it into an image, or use a named volume "
     "to start without it"
@@ -134,6 +146,9 @@ def resolve_mounts(
     for path, uses in groups.items():
         with problems.collect():
             local = inspect(path)
+            if local.is_left_out and (earlier := _deployed_files(uses, deployed, shipper)):
+                local = earlier
+                notes.append(_LEFT_OUT.format(name=uses[0].name))
             storages, is_new = _choose_storage(stack, path, uses, local, deployed)
             new += (it for it in uses if is_new and _is_writable(it))
             for use, storage in zip(uses, storages, strict=True):
@@ -347,6 +362,20 @@ def _deployed_storage(use: _Use, deployed: Deployed) -> _Storage | None:
     return _Storage("configs") if is_shipped else None
 
 
+def _deployed_files(
+    uses: Sequence[_Use], deployed: Deployed, shipper: Shipper
+) -> LocalSource | None:
+    """Return the files that were last copied into the volume of a source, if there are any."""
+    files: dict[str, LocalFile] = {}
+    directories: dict[str, None] = {}
+    for use in uses:  # each one lacks the files that its service's other mounts cover
+        container = _deployed_task(use, deployed).at("ContainerSpec")
+        if found := shipper.deployed_files(container, use.target):
+            files |= found.files
+            directories |= dict.fromkeys(found.empty_directories)
+    return LocalSource(files=files, empty_directories=list(directories)) if files else None
+
+
 def _new_storage(stack: str, path: str, uses: Sequence[_Use], local: LocalSource) -> _Storage:
     """Choose the storage of a source that was never deployed. It is writable if any use is."""
     if not _is_written(uses):
@@ -408,6 +437,8 @@ def _apply(
         use.mount.update(non_empty(VolumeOptions=storage.volume_options))
         remark = _UNUSED.format(cause=_obstacle(local)) if _obstacle(local) else ""
         if storage.has_copies:
+            if local.possible_database():
+                raise use.error(f"{_obstacle(local)}. Move it out of the directory")
             _check_can_ship(use, local, _obstacle(local))
             shipper.ship_into(use.spec, use.mount, use.name, local)
             remark = _SHIPPED if _is_writable(use) else ""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -19,7 +20,7 @@ from cluster.client.json_object import JsonObject
 from cluster.compose.fields import SOURCE_LABEL, Json, file_content, scoped
 from cluster.compose.file_modes import FileMode
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.stack.shipped_directories import SHIPPED_LABEL, ShippedDirectory
+from cluster.model.stack.shipped_directories import SHIPPED_LABEL, ShippedDirectory, parse_label
 
 _NAME_LENGTH_MAX = 64
 _HASH_LENGTH = 10
@@ -62,6 +63,11 @@ class LocalSource:
     def is_file(self) -> bool:
         """Whether the source is a single file."""
         return "" in self.files
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether the source is missing or has only placeholders, as after a Git checkout."""
+        return not (self.files or self.obstacle or self.is_empty_directory)
 
     def possible_database(self) -> str:
         """Return a file that may be a part of a database, or "" if there is none.
@@ -120,6 +126,22 @@ class Shipper:
         mount["VolumeOptions"] = {**options.fields(), "Labels": labels}
         self._add_files(spec, target, name, local, directory)
 
+    def deployed_files(self, container: JsonObject, target: str) -> LocalSource | None:
+        """Return the directory that a deployed container spec copies to `target`, if it has one."""
+        mounts = {posixpath.normpath(it.text("Target")): it for it in container.items("Mounts")}
+        labels = mounts.get(target, JsonObject({})).fields("VolumeOptions.Labels")
+        if (directory := parse_label(str(labels.get(SHIPPED_LABEL, "")))) is None:
+            return None
+        configs = {it.text("Name"): it for it in self._existing}
+        files: dict[str, LocalFile] = {}
+        for reference in container.items("Configs"):
+            file, config = reference.at("File"), configs.get(reference.text("ConfigName"))
+            path = file.text("Name").removeprefix(f"{target}/")
+            if config and is_below(file.text("Name"), target) and not directory.covers(path):
+                mode = FileMode(int(file.text("UID")), int(file.text("GID")), file.number("Mode"))
+                files[path] = LocalFile(config_data(config), mode)
+        return LocalSource(files=files, empty_directories=directory.directories)
+
     def _add_files(
         self, spec: Json, target: str, name: str, local: LocalSource, directory: ShippedDirectory
     ) -> None:
@@ -142,6 +164,12 @@ class Shipper:
         name = next((it.text("Name") for it in same), new)
         self.configs[name] = {"Name": name, **request}
         return name
+
+
+def config_data(config: JsonObject) -> bytes:
+    """Return the content of a shipped file from its config's spec, in which it is never empty."""
+    is_empty = file_content(b"").items() <= config.fields().items()
+    return b"" if is_empty else b64decode(config.text("Data"))
 
 
 def _covered_paths(spec: Json, target: str) -> tuple[str, ...]:
