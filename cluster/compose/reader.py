@@ -11,7 +11,7 @@ import math
 import re
 
 import yaml
-from yaml.composer import Composer
+from yaml.composer import Composer, ComposerError
 
 from cluster.compose.tree import ComposeError, Location, Problem, Scalar, YamlNode
 
@@ -93,6 +93,9 @@ class _Loader(Composer, yaml.CBaseLoader):
         event = self.peek_event()
         if not isinstance(event, yaml.AliasEvent):
             self.anchors.pop(event.anchor, None)  # an anchor may be defined again
+        elif event.anchor not in self.anchors:  # not quoted, because it may be a password
+            problem = "found an undefined alias: define its anchor, or quote the value"
+            raise ComposerError(problem=problem, problem_mark=event.start_mark)
         if isinstance(event, yaml.ScalarEvent):
             event.value = event.value.replace(_COLON, ":")
             if not event.tag and not event.style:

@@ -68,7 +68,7 @@ def obstacles(
     """Yield the reasons why a service that has passed the trial could not start, with remedies."""
     change = step.change
     if error := result.text("Unplaced"):
-        yield f"{error}\n  {task_remedy(result.text('Reason'), change.name, is_pending=True)}"
+        yield f"{error}\n  {_placement_remedy(change.name, result)}"
     if change.action is not StackAction.UNCHANGED:
         yield from _missing_sources(daemon, result)
         is_new = change.action is StackAction.CREATE or step.is_recreated
@@ -77,6 +77,17 @@ def obstacles(
         failure = image.failed_lookup
         if failure and (error := failure.refusal(has_other_login=has_other_login)):
             yield f"{error}\n  {REMEDIES[Reason.IMAGE]}"
+
+
+def _placement_remedy(service: str, result: JsonObject) -> str:
+    """Return the remedy for a service that fits no node, and name the constraint of `platform`."""
+    reason = result.text("Reason")
+    remedy = task_remedy(reason, service, is_pending=True)
+    constraints = result.texts("Spec.TaskTemplate.Placement.Constraints")
+    platforms = [it for it in constraints if it.startswith("node.platform.arch==")]
+    if platforms and reason == Reason.CONSTRAINTS:
+        return f"{remedy}. The key `platform` is a constraint too, such as {platforms[-1]}"
+    return remedy
 
 
 def volume_exists(daemon: Client, name: str) -> bool:

@@ -134,7 +134,8 @@ class ReadyWatch:
             self._context.changed(local.task.id)
         error = ""
         if not result.has_passed:
-            error = failure_reason(result, private_values(local.task.spec, self._command or ()))
+            private = private_values(local.task.spec, self._command or (), self._context.contents)
+            error = failure_reason(result, private)
         now = asyncio.get_running_loop().time()
         if readiness is not local.status.readiness:
             if not self._reports.take(1, now=now):

@@ -569,7 +569,10 @@ class TaskRunner:
         if is_ended(local.task.desired_state) or local.is_draining:
             return  # failed checks are expected while the task stops
         spec = local.task.spec
-        error = failure_message(report, private_values(spec, spec.health.test[1:]))
+        error = failure_message(report)
+        if error:  # only then, because secrets can be large
+            private = private_values(spec, spec.health.test[1:], self._context.contents)
+            error = failure_message(report, private)
         has_failed = report.health is Health.UNHEALTHY
         if has_failed and self._is_replaced_when_unhealthy():
             local.failure = Failure(error, Reason.UNHEALTHY)

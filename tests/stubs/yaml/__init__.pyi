@@ -26,6 +26,7 @@ class MappingNode(Node): ...
 
 class NodeEvent:
     anchor: str | None
+    start_mark: Mark
 
 class AliasEvent(NodeEvent): ...
 

@@ -1,4 +1,7 @@
-from yaml import Node
+from yaml import Mark, MarkedYAMLError, Node
+
+class ComposerError(MarkedYAMLError):
+    def __init__(self, *, problem: str, problem_mark: Mark) -> None: ...
 
 class Composer:
     anchors: dict[str | None, Node]

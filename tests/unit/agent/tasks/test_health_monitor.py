@@ -16,8 +16,9 @@ from cluster.agent.tasks.health_monitor import OUTPUT_BYTES_MAX, HealthChecks
 from cluster.agent.tasks.pacing import CHECKS_MAX
 from cluster.aio.task_group import TaskGroup
 from cluster.endpoint_records.records import Phase, decode_untrusted
-from cluster.model.container import HealthCheck, Mount, MountKind
-from cluster.model.ids import NodeId
+from cluster.model.assignment import FileContent
+from cluster.model.container import FileReference, HealthCheck, Mount, MountKind
+from cluster.model.ids import FileId, NodeId
 from cluster.model.service import EndpointMode
 from cluster.model.stack.compose_defaults import COMPOSE, DEFAULTS_LABEL
 from cluster.model.task import Health, HealthReport, LogStream, Reason, TaskState, is_stopping
@@ -323,3 +324,27 @@ async def test_error_and_log_omit_the_password_that_a_check_repeats(
         assert bench.status(leaky.id).error.endswith("unhealthy container: denied: *** *** ***")
     assert "unhealthy container" in caplog.text
     assert "CANARY" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("secret", "output", "shown"),
+    [
+        (b"lowercase\n", "wrong password lowercase", "wrong password ***"),
+        (b"\xff\nuser=app\npassword=CANARY-1\n", "wrong password CANARY-1", "wrong password ***"),
+        (b"other", "postgres://app:app@db is down", "postgres://app:***@db is down"),
+    ],
+)
+@virtual
+async def test_error_omits_the_secret_that_a_check_repeats(
+    tmp_path: Path, secret: bytes, output: str, shown: str
+) -> None:
+    bench = Checked(tmp_path)
+    bench.checked.does = f"echo {output}; exit 1"
+    reference = FileReference(FileId("key"), "key", "key")
+    leaky = replace(bench.task, spec=replace(bench.task.spec, secrets=(reference,)))
+    async with bench.task_manager() as task_manager:
+        task_manager.set_cluster_info(info())
+        files = {reference.id: FileContent(secret)}
+        task_manager.set_assignment(replace(assignment(leaky), files=files))
+        await asyncio.sleep(60)
+        assert bench.status(leaky.id).error.endswith(f"unhealthy container: {shown}")
