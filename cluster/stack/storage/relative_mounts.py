@@ -31,7 +31,7 @@ from cluster.compose.stack import Stack
 from cluster.compose.tree import ComposeError, Problems, YamlNode
 from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, numeric_owner
 from cluster.model.label_names import STACK_LABEL
-from cluster.model.labels import NODE_BOUND_LABEL
+from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.stack.shipped_directories import SHIPPED_LABEL
 from cluster.stack.storage.image_volumes import is_image_volume
@@ -166,9 +166,7 @@ def resolve_mounts(
         with problems.collect():
             _check_no_data_is_hidden(use, stack, deployed)
     problems.check()
-    directories = {str(use.mount["Source"]) for path in volumes for use in groups[path]}
-    for spec in stack.services:
-        share_directories(spec, directories)
+    _share(stack, [use for path in sorted(volumes) for use in groups[path]], deployed)
     for outer, inner in _nested_directories(groups, inspect):
         if volumes & {inner, outer}:
             notes += _apart_notes(groups, outer, inner)
@@ -417,6 +415,41 @@ def _check_is_not_data(use: _Use) -> None:
                 f"the image stores data in {path}, and a single file is read-only. Mount its "
                 "directory, or make it a secret with the `uid` of the image's user. If the "
                 "service neither writes to it nor changes its owner, add `:ro`"
+            )
+
+
+def _share(stack: Stack, uses: Sequence[_Use], deployed: Deployed) -> None:
+    """Let each service's replicas share the volumes of `uses`, unless that has to be declared."""
+    undeclared = {str(it["Name"]) for it in stack.services if not _is_shared(JsonObject(it))}
+    for spec in stack.services:
+        share_directories(spec, {str(use.mount["Source"]) for use in uses})
+    problems = Problems()
+    for use in uses:
+        with problems.collect():
+            _check_sharing_is_declared(use, undeclared, deployed)
+    problems.check()
+
+
+def _is_shared(spec: JsonObject) -> bool:
+    return spec.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
+
+
+def _check_sharing_is_declared(use: _Use, undeclared: set[str], deployed: Deployed) -> None:
+    """Reject new replicas that would share an image's `VOLUME` only because it is a directory.
+
+    Two database servers corrupt shared files, and two web servers must not have separate uploads.
+    """
+    name = str(use.spec["Name"])
+    is_implied = name in undeclared and _is_shared(JsonObject(use.spec))
+    if not is_implied or _is_shared(deployed.services.get(name, JsonObject({}))):
+        return
+    for path in use.image_volumes:
+        if _is_writable(use) and is_below(f"{use.target}/", path):
+            raise use.error(
+                f"the image stores data in {path}, and all replicas would write to it, which "
+                f"corrupts a database. If they can share it, add `{SHARED_VOLUMES_LABEL}: 'true'` "
+                "to deploy.labels. For a copy on each node, add `max_replicas_per_node: 1` to "
+                "deploy.placement"
             )
 
 
