@@ -153,7 +153,7 @@ def print_revocations(daemon: Client) -> None:
     if suspended := [it.text("") for it in daemon.get(_RECOVERY_PATH).items("Suspended")]:
         echo(
             printable(f"Suspended, as no node can confirm their access: {', '.join(suspended)}. ")
-            + "Admit each with `hivewire user add NAME` or `hivewire network attach NETWORK NAME`, "
-            "or remove it.",
+            + "Admit a user with `hivewire user add NAME`, and a laptop by repeating its "
+            "`network attach` command. Remove the others.",
             err=True,
         )
