@@ -15,7 +15,7 @@ from tests.system.applications.database import SERVICE, STACK_FILE, Database, ob
 from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import Lab, Node, running_lab
 
-DIRECTORY = "/var/lib/pg"
+DIRECTORY = "/var/opt/pg"
 STORAGE = {"image-volume": [], "host-directory": [f"{DIRECTORY}:/var/lib/postgresql/data"]}
 
 
@@ -26,7 +26,9 @@ def running_database(lab: Lab, client: str, storage: str) -> Generator[Database]
     stack["services"]["db"]["volumes"] = STORAGE[storage]
     stack["services"]["db"]["deploy"]["replicas"] = 1
     for node in lab.nodes:
-        node.run(f"mkdir -p {DIRECTORY}")
+        # Without this mount, all nodes and all runs would share a directory of the test's host.
+        own = node.data_root.with_name("opt")
+        node.run(f"mkdir -p {own}/pg; mount --bind {own} /var/opt")
 
     def deploy() -> None:
         getattr(lab["m1"], client)("stack deploy -c - shop", stdin=json.dumps(stack))
