@@ -77,7 +77,9 @@ REMEDIES: Mapping[str, str] = {
         "Two servers corrupt the files of a database: add a node for this replica, give it another "
         "volume, or stop the other writer. If they can share the files, such as uploads, add "
         '`hivewire.shared-volumes: "true"` to deploy.labels, or run `hivewire service update '
-        "--label-add hivewire.shared-volumes=true {service}`"
+        "--label-add hivewire.shared-volumes=true {service}`. That keeps the replicas with those "
+        "files. If they can also lose them, such as logs, `hivewire service update --label-add "
+        "hivewire.node-bound=false {service}` lets its replicas share a node, spread and fail over"
     ),
     Reason.UNKNOWN_HEIR: (
         "Run `hivewire volume release VOLUME --node NODE` for each copy that no replica needs, "

@@ -29,7 +29,7 @@ from cluster.model.ids import NodeId
 from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.service import Service, ServiceMode, ServiceSpec
 from cluster.model.templates import is_template
-from cluster.model.volume import VolumeBinding, local_mounts
+from cluster.model.volume import VolumeBinding, local_mounts, writes_to_host
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import bindings_of
 
@@ -66,6 +66,11 @@ def check_bound_data(service: Service, snapshot: Snapshot, *, is_rollback: bool 
             "Use `service update` or `stack deploy` to return to the earlier settings, because "
             "scaling replaces the spec that `service rollback` restores."
         )
+    elif _is_all_found_data(found, service, snapshot):
+        lines.append(
+            "If these files are only logs or a cache, you can instead add the service label "
+            f"{NODE_BOUND_LABEL}=false to the change."
+        )
     raise FailedPreconditionError("\n  ".join(lines))
 
 
@@ -100,6 +105,17 @@ def copy_command(node: NodeId, volume: str, successor: str) -> str:
 def script(commands: Iterable[str]) -> str:
     """Return indented shell lines that run each distinct command, and stop at the first failure."""
     return " &&\n".join(f"    hivewire {it}" for it in dict.fromkeys(commands))
+
+
+def _is_all_found_data(found: list[HiddenData], service: Service, snapshot: Snapshot) -> bool:
+    """Return whether the opt-out label would only give up these host paths or anonymous volumes."""
+    hidden = {it.binding for it in found if it.cause is Cause.UNMOUNTED}
+    return (
+        all(it.target or it.volume.startswith("/") for it in hidden)
+        and hidden.issuperset(own_bindings(service, snapshot))
+        and not local_mounts(service.spec.task, service.spec.settings)
+        and not any(map(writes_to_host, service.spec.task.mounts))
+    )
 
 
 def _keeping_remedies(

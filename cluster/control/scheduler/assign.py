@@ -11,7 +11,7 @@ from cluster.control.scheduler.filters import Filters
 from cluster.control.scheduler.ranking import NodeRanking, Rank, eligible_nodes
 from cluster.control.slot_history import avoided_nodes, preferred_nodes
 from cluster.control.stateful import Restriction, StatefulPlacement
-from cluster.control.volumes.replica_data import ReplicaData
+from cluster.control.volumes.replica_data import ReplicaData, as_known_on
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import PortSpec
@@ -50,8 +50,6 @@ def decide(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> lis
         with barrier(stored.service), scheduler.candidates.without_predecessor(stored):
             task = replicas.equipped(stored)
             if assignment := scheduler.assign(task, profile):
-                if task is not stored:
-                    changes.append(SetTaskData(task.id, task.data))
                 changes += assignment
             else:
                 unassigned.append((task, profile))
@@ -97,7 +95,7 @@ class _Scheduler:
         self._errors: dict[_Key, tuple[str, Reason]] = {}
 
     def assign(self, task: Task, profile: _Profile) -> list[Change]:
-        """Return the task's volume bindings and assignment, or an empty list if no node fits."""
+        """Return the task's data, bindings and assignment, or an empty list if no node fits."""
         restriction = self._restriction(task)
         first_choice = self._stateful.preference(task, restriction)
         chosen = self._choose(task, profile, first_choice) if first_choice else None
@@ -107,6 +105,9 @@ class _Scheduler:
         chosen = chosen or self._choose(task, profile, restriction)
         if chosen is None:
             return []
+        task = as_known_on(self._snapshot, task, chosen.node.id)
+        is_stored = task.data == self._snapshot.tasks[task.id].data
+        data = [] if is_stored else [SetTaskData(task.id, task.data)]
         bindings, hostname = self._stateful.assign(task, chosen.node)
         ports: tuple[PortSpec, ...] = ()
         if not all(port.published_port for port in task.host_ports or ()):
@@ -116,7 +117,7 @@ class _Scheduler:
             task = replace(task, generic_resources=units)
         host = chosen.add(task)
         assignment = AssignTask(task.id, chosen.node.id, host, self._now, ports, units, hostname)
-        return [*bindings, assignment]
+        return [*data, *bindings, assignment]
 
     def error_for(self, task: Task, profile: _Profile) -> tuple[str, Reason]:
         """Return the "no suitable node" error of an unassigned task, and its code."""

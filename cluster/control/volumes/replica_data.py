@@ -10,6 +10,7 @@ from collections import defaultdict
 from dataclasses import replace
 from functools import cached_property
 
+from cluster.model.ids import NodeId
 from cluster.model.task import Task, is_standalone, slot_name
 from cluster.model.task_data import FOUND_DATA, NO_DATA, TaskData
 from cluster.model.volume import (
@@ -89,6 +90,22 @@ class ReplicaData:
         """The replicas that may be writing to a network file system, also of removed services."""
         groups = self._snapshot.tasks.by_service
         return {name for tasks in groups.values() for name in tasks.derive(_network_writers)}
+
+
+def as_known_on(snapshot: Snapshot, task: Task, node: NodeId) -> Task:
+    """Return an equipped task without the host directories that its node is not known to have.
+
+    A sibling's binding says nothing about this node. If the directory is missing there, a binding
+    would keep the replica where it can never start. The node's report adds one that exists.
+    """
+    known = tuple(
+        path
+        for path in task.data.directories
+        if any(it.node == node for it in bindings_of(snapshot, path))
+    )
+    if known == task.data.directories:
+        return task
+    return replace(task, data=replace(task.data, directories=known))
 
 
 def _network_writers(tasks: Group) -> list[str]:
