@@ -8,7 +8,7 @@ work across PID namespaces. These count as a declaration:
 - labels on both that let their tasks overlap or give their data up;
 - a job as one of them;
 - for different services: one stack, a volume that is `external` in either's stack, or a host path,
-  unless both run the same image and command.
+  unless both run the same program of one image.
 
 Example: `db.1` writes to `data` on the only node, and the service is scaled to 2. `db.2` waits, and
 its error names the label. It starts with a copy of its own as soon as a second node joins.
@@ -32,7 +32,7 @@ from cluster.model.ids import NodeId, TaskId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import SHARED_VOLUMES_LABEL
 from cluster.model.node import node_name
-from cluster.model.service import Service
+from cluster.model.service import Service, TaskSpec
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.model.volume import (
     SUPERSEDED_BINDINGS,
@@ -63,7 +63,7 @@ class _Writer:
     name: str
     stack: str
     program: tuple[str, ...]
-    """The name of its image, and its command line."""
+    """The name of its image, and its command line unless that runs the image's own program."""
     is_job: bool
     has_label: bool
     allows_overlap: bool
@@ -188,7 +188,7 @@ class Writers:
             slot=task.slot,
             name=f"container {task.service_name}" if is_container else name,
             stack=stack,
-            program=(program_of(task.spec.image), *task.spec.entry_point, *task.spec.command),
+            program=_program(task.spec),
             # A derived job binds on behalf of its parent, so it gets no more than its parent would.
             is_job=service is not None and service.spec.mode.is_job and not settings.job_of,
             has_label=settings.shares_volumes
@@ -308,6 +308,14 @@ def _belongs_to(task: Task, binding: VolumeBinding) -> bool:
 def program_of(image: str) -> str:
     """Return the last part of an image's name without its tag and digest, such as `postgres`."""
     return image.partition("@")[0].rpartition("/")[2].partition(":")[0]
+
+
+def _program(spec: TaskSpec) -> tuple[str, ...]:
+    """Return a `_Writer.program`. `postgres -c x=1` and `-c x=1` run the same as no command."""
+    image = program_of(spec.image)
+    line = (*spec.entry_point, *spec.command)
+    is_own_program = bool(line) and line[0].rpartition("/")[2].startswith(("-", image))
+    return (image,) if is_own_program else (image, *line)
 
 
 def _replica_of(service: Service, binding: VolumeBinding) -> Task:

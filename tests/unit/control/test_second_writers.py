@@ -146,6 +146,25 @@ def test_host_path_is_shared_by_different_commands_of_one_image(world: World) ->
     assert run(world, "run")["pg.1"] == "a"
 
 
+@pytest.mark.parametrize(
+    ("image", "command"),
+    [
+        ("postgres", "postgres -c max_connections=200"),
+        ("postgres", "-c max_connections=200"),
+        ("redis", "/usr/bin/redis-server --appendonly yes"),
+    ],
+)
+def test_host_path_is_not_shared_by_a_server_with_other_options(
+    world: World, image: str, command: str
+) -> None:
+    deploy(world, f"service db image={image} label.hivewire.node-bound=true", SRV)
+    deploy(world, f"service pg image={image}", SRV)
+    service = world.snapshot.services[ServiceId("pg")]
+    task = replace(service.spec.task, command=tuple(command.split()))
+    world.apply([PutService(replace(service, spec=replace(service.spec, task=task)))])
+    assert run(world, "run")["pg.1"] == waits_for("db.1", "/srv/pg")
+
+
 @pytest.mark.parametrize(("image", "node"), [("postgres:17", "a"), ("nginx", "b")])
 def test_host_path_is_inherited_by_the_same_image(world: World, image: str, node: str) -> None:
     binding = VolumeBinding("/srv/pg", "db", 1, A, "a", image="postgres:16@sha256:0")
