@@ -2,16 +2,39 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
+from cluster.images.store import ImageStore
 from cluster.model.labels import SHARED_VOLUMES_LABEL
+from cluster.volumes.store import VolumeStore
 from tests.support.prerequisites import IMAGES, requires
+from tests.unit.cli.conftest import Shell
 from tests.unit.stack.project_directory import Client
 from tests.unit.stack.staged_deployments import specs
-from tests.unit.stack.storage.test_image_volumes import client, deploy
 
-__all__ = ["client"]
 pytestmark = requires(IMAGES)
+
+
+@pytest.fixture
+def client(shell: Shell, image_store: ImageStore, tmp_path: Path) -> Iterator[Client]:
+    shell.backend.images = image_store
+    shell.backend.volumes = VolumeStore(tmp_path / "node", lambda: 1.0)
+    with closing(shell.backend.volumes), pytest.MonkeyPatch.context() as patch:
+        made = Client(shell, tmp_path / "laptop", patch)
+        made.move("laptop")
+        yield made
+
+
+async def deploy(client: Client, *, code: int = 0, **keys: object) -> str:
+    """Deploy the service `db`, whose image declares the volume /data."""
+    document = {"services": {"db": {"image": "test/volume", **keys}}}
+    client.write({"compose.yaml": json.dumps(document).encode()})
+    return await client.shell.run("stack", "deploy", "--detach", "s", code=code)
 
 
 @pytest.mark.parametrize("target", ["/data", "/data/pg"])
