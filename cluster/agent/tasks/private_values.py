@@ -7,9 +7,10 @@ logs. A client such as `psql` or `curl` may repeat its password or URL there.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
-from cluster.agent.tasks.files import Contents
+from cluster.model.assignment import FileContent
+from cluster.model.ids import FileId
 from cluster.model.service import TaskSpec
 
 LENGTH_MIN = 6
@@ -19,7 +20,9 @@ _WORD = re.compile(r"""[^\s'"=;,()]+""")
 _PASSWORD_IN_URL = re.compile(r"://[^:/@\s]*+:([^@\s]++)@")
 
 
-def private_values(spec: TaskSpec, check: Iterable[str], contents: Contents) -> set[str]:
+def private_values(
+    spec: TaskSpec, check: Iterable[str], contents: Mapping[FileId, FileContent]
+) -> set[str]:
     """Return a task's variables and secrets, and the arguments of its command and of `check`.
 
     A secret may have several values, so its words count too. An argument or such a word is left
