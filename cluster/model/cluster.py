@@ -278,6 +278,7 @@ class Cluster:
     """The secret from which the keys of WireGuard guests are derived. Empty until needed."""
     floating_addresses: tuple[FloatingAddress, ...] = ()
     recovery: Recovery | None = None
+    """It has no `Since`, because the backup may be of any level. See `review.check_voter`."""
 
     @property
     def suspended(self) -> tuple[str, ...]:

@@ -5,8 +5,10 @@ to w2 at 130. After the restore, any node returns the roster of index 130. That 
 admits the other users, and binds the replica to w2 before it can start on w1.
 
 Invariants:
-- A roster never grants access, and never undoes what was done after the recovery.
+- A roster never undoes what was done after the recovery.
 - A restored user or WireGuard guest is refused until a roster confirms it, or it is added again.
+- Only the wait for the nodes confirms anyone. A revoked node keeps a roster from before the
+  revocations, and could otherwise return it once the operator relies on a suspension.
 - No step needs a particular node, because any of them may be lost.
 """
 
@@ -20,9 +22,10 @@ from cluster.control.recovery.roster import Roster, access_of, open_untrusted
 from cluster.control.slots import is_live, stop
 from cluster.migrations.levels import raised_nodes
 from cluster.model.cluster import Cluster, Recovery
+from cluster.model.errors import FailedPreconditionError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, Role
-from cluster.model.protocol_level import LEVEL
+from cluster.model.protocol_level import LEVEL, without_newer_fields
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import VolumeBinding, written_volumes
 from cluster.state.changes import (
@@ -76,7 +79,7 @@ def is_waiting(snapshot: Snapshot) -> bool:
 
 
 def review_untrusted(snapshot: Snapshot, node: NodeId, sealed: bytes, now: float) -> list[Change]:
-    """Return the changes that follow from the roster with which a node opens a session.
+    """Return the next changes that follow from the roster with which a node opens a session.
 
     Args:
         snapshot: The cluster state.
@@ -92,6 +95,10 @@ def review_untrusted(snapshot: Snapshot, node: NodeId, sealed: bytes, now: float
     roster = open_untrusted(sealed, cluster)
     if roster is not None and roster.resumed_index != recovery.resumed_index:
         is_newer = roster.index > recovery.known_index
+        if is_newer and recovery.is_waiting and snapshot.level < min(roster.level, LEVEL):
+            # The lost cluster had finished an upgrade, so its bindings may need that level.
+            raised = raised_nodes(snapshot.nodes.values(), min(roster.level, LEVEL))
+            return [PutNode(it, expect=it.meta.version) for it in raised]
         if is_newer:
             revoked = set(recovery.credentials).difference(roster.access.credentials)
             changed = _without_users(cluster, revoked)
@@ -100,7 +107,7 @@ def review_untrusted(snapshot: Snapshot, node: NodeId, sealed: bytes, now: float
             changes += _remove_nodes(snapshot, recovery, roster, now)
             recovery = replace(recovery, known_index=roster.index)
         # A roster keeps its index for as long as nothing in it changes.
-        if is_newer or roster.access == access_of(snapshot):
+        if recovery.is_waiting and (is_newer or roster.access == access_of(snapshot)):
             unconfirmed = tuple(it for it in recovery.unconfirmed if it in roster.unconfirmed)
             recovery = replace(recovery, unconfirmed=unconfirmed)
     settled = {node, *(it.id for it in changes if isinstance(it, DeleteNode))}
@@ -126,6 +133,25 @@ def end_wait(snapshot: Snapshot) -> list[Change]:
         cluster = replace(cluster, recovery=replace(recovery, is_waiting=False, awaited=()))
     # Even if it is unchanged, its version shows that none of these nodes has connected meanwhile.
     return [PutCluster(cluster, expect=cluster.meta.version), *raised]
+
+
+def check_voter(snapshot: Snapshot, node: NodeId) -> None:
+    """Check that a recovery does not keep a manager from getting a vote.
+
+    Raises:
+        UnavailableError: If a roster may yet show that the node was removed.
+        FailedPreconditionError: If the node would admit suspended users or guests.
+    """
+    if is_waiting(snapshot):
+        raise UnavailableError("the recovered cluster is waiting for its nodes: try again")
+    # COMPAT(0.6): its managers drop `Cluster.recovery`, which would end every suspension.
+    known = snapshot.nodes.get(node)
+    is_older = known is not None and known.description.protocol_level < LEVEL
+    if is_older and (names := suspended_names(snapshot)):
+        raise FailedPreconditionError(
+            f"this node's release would admit {names[0]}, which the restore has suspended: "
+            "upgrade the node"
+        )
 
 
 def suspended_names(snapshot: Snapshot) -> list[str]:
@@ -174,8 +200,13 @@ def _follow_volumes(
     """Yield the changes that bind each replica where a newer roster has its data."""
     latest: dict[str, dict[str, VolumeBinding]] = {}
     for binding in bindings:
-        latest.setdefault(binding.volume, {})[binding.owner] = binding
+        owners = latest.setdefault(binding.volume, {})
+        owners[binding.owner] = without_newer_fields(binding, snapshot.level)
     used = _used_since(snapshot, recovery.resumed_index)
+    if not recovery.is_waiting:
+        # A service that was removed or scaled to 0 has no task left to show that it has run since.
+        witnessed = {it for task in snapshot.tasks.values() for it in _volumes_of(snapshot, task)}
+        used.update(snapshot.volumes.keys() - witnessed)
     if recovery.is_restore and not recovery.is_waiting:
         # Only that manager can tell whether its new host has the data, but any may be deciding.
         used.update(binding.volume for binding in bindings if binding.node == recovery.manager)

@@ -8,7 +8,7 @@ return an older one, but can neither read nor forge it.
 from __future__ import annotations
 
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -45,6 +45,8 @@ class Roster:
     unconfirmed: tuple[str, ...]
     """`Recovery.unconfirmed` of that state."""
     bindings: tuple[VolumeBinding, ...]
+    level: int = 0
+    """The protocol level of that state."""
 
 
 def access_of(snapshot: Snapshot) -> Access:
@@ -58,6 +60,7 @@ def has_same_roster(old: Snapshot, new: Snapshot) -> bool:
     """Return whether the roster of `old` is still current. This runs after every commit."""
     return (
         old.cluster is new.cluster
+        and old.level == new.level
         and old.removed is new.removed
         and _tunnels(old) == _tunnels(new)
         and (old.volumes is new.volumes or _bindings(old) == _bindings(new))
@@ -77,6 +80,7 @@ def sealed_roster(snapshot: Snapshot) -> bytes:
             access=access_of(snapshot),
             unconfirmed=recovery.unconfirmed if recovery else (),
             bindings=bindings,
+            level=snapshot.level,
         )
         return zlib.compress(msgspec.msgpack.encode(roster))
 
@@ -102,24 +106,11 @@ def _tunnels(snapshot: Snapshot) -> list[TaskId]:
 
 
 def _bindings(snapshot: Snapshot) -> tuple[VolumeBinding, ...]:
-    """Return the bindings that can move, without the fields that change with each deployment."""
+    """Return the bindings that can move, without the image, which changes with each deployment."""
     found: list[VolumeBinding] = []
     for volume in sorted(snapshot.volumes):
         movable = [it for _, it in sorted(snapshot.volumes[volume].items()) if it.slot]
         if len(found) + len(movable) > BINDINGS_MAX:
             break
-        found += map(_location, movable)
+        found += (replace(it, image="") for it in movable)
     return tuple(found)
-
-
-def _location(binding: VolumeBinding) -> VolumeBinding:
-    return VolumeBinding(
-        binding.volume,
-        binding.service,
-        binding.slot,
-        binding.node,
-        binding.node_name,
-        is_released=binding.is_released,
-        hostname=binding.hostname,
-        exported_hostnames=binding.exported_hostnames,
-    )

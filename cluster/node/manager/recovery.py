@@ -46,15 +46,14 @@ class RosterReview:
         Raises:
             UnavailableError: If the result is unknown. The node must keep its roster, and retry.
         """
-        if not review_untrusted(self.replica.snapshot(), node, roster, self.clock()):
-            return
-        try:
-            count = await self.transact(partial(self._decide, node, roster))
-        except UnavailableError:
-            raise
-        except ClusterError:  # it would fail again, and lock the node out
-            logger.exception("failed to apply the roster of a node: node=%s", node)
-        else:
+        while review_untrusted(self.replica.snapshot(), node, roster, self.clock()):
+            try:
+                count = await self.transact(partial(self._decide, node, roster))
+            except UnavailableError:
+                raise
+            except ClusterError:  # it would fail again, and lock the node out
+                logger.exception("failed to apply the roster of a node: node=%s", node)
+                return
             logger.info("applied the roster of a node: node=%s changes=%d", node, count)
 
     def _decide(self, node: NodeId, roster: bytes, snapshot: Snapshot) -> Decision[int]:

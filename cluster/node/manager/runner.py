@@ -25,7 +25,7 @@ from cluster.consensus.node import NodeStats, RaftNode
 from cluster.consensus.storage import wal
 from cluster.consensus.storage.reserve import ReservedDirectory
 from cluster.control.liveness import LivenessInputs
-from cluster.control.recovery.review import is_waiting
+from cluster.control.recovery.review import check_voter
 from cluster.dispatch.admission import INDEX_MAX, Admission
 from cluster.dispatch.handlers import Handlers
 from cluster.dispatch.listener import ControlPort, PortStats
@@ -415,8 +415,7 @@ class Manager:
         raise UnavailableError("; ".join(refusals) or "no other manager is known")
 
     async def _add_voter(self, identity: PeerIdentity, address: str) -> tuple[ManagerAddress, ...]:
-        if is_waiting(self.replica.snapshot()):  # a roster may yet show that the node was removed
-            raise UnavailableError("the recovered cluster is waiting for its nodes: try again")
+        check_voter(self.replica.snapshot(), identity.node)
         await self.raft.add_member(identity.node, split_host_port(address))
         return tuple(
             ManagerAddress(NodeId(node), host_port(*where))

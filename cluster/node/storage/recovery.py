@@ -36,7 +36,7 @@ from cluster.model.ids import NodeId
 from cluster.model.labels import VOLUMES_MISSING_LABEL
 from cluster.model.node import Availability, NodeState, Role
 from cluster.model.task import TaskState
-from cluster.model.volume import volume_name
+from cluster.model.volume import mounts_of, volume_name
 from cluster.node.storage import state_file
 from cluster.node.storage.backup import Backup
 from cluster.node.storage.bootstrap import data_key
@@ -141,7 +141,7 @@ def pause_if_volumes_are_missing(
         data_root: The data root in which to look for the volumes.
     """
     volumes = {it.volume for it in all_bindings(snapshot) if it.node == node_id}
-    missing = sorted(name for name in volumes if not data_directory(data_root, name).exists())
+    missing = sorted(name for name in volumes if not _has_data(data_root, name))
     node = snapshot.nodes.get(node_id)
     if not missing or node is None:
         return []
@@ -151,7 +151,7 @@ def pause_if_volumes_are_missing(
         if may_be_running(task)
         and task.status.state < TaskState.RUNNING
         and task.desired_state <= TaskState.RUNNING
-        and any(volume_name(task, mount) in missing for mount in task.spec.mounts)
+        and any(volume_name(task, mount) in missing for mount in mounts_of(task))
     ]
     spec = replace(node.spec, labels={**node.spec.labels, VOLUMES_MISSING_LABEL: "true"})
     if spec.availability is Availability.ACTIVE:
@@ -165,6 +165,18 @@ def pause_if_volumes_are_missing(
         ",".join(missing),
     )
     return changes
+
+
+def _has_data(data_root: Path, volume: str) -> bool:
+    """Return whether this host has a volume, or the content of a bind mount's source."""
+    if not volume.startswith("/"):
+        return data_directory(data_root, volume).exists()
+    path = Path(volume)
+    try:
+        # A new host may have been given the directory, or a new file system in its place.
+        return path.is_file() or any(it.name != "lost+found" for it in path.iterdir())
+    except OSError:
+        return False
 
 
 def _revive(

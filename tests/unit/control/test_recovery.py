@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -10,12 +11,15 @@ import pytest
 from cluster.control.certificates import guest_key
 from cluster.control.recovery.review import (
     begin_recovery,
+    check_voter,
     end_wait,
     review_untrusted,
     suspended_names,
 )
 from cluster.control.recovery.roster import has_same_roster, open_untrusted, sealed_roster
 from cluster.model.cluster import Cluster, ClusterSpec, JoinTokens, User, UserRole
+from cluster.model.container import Mount, MountKind
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.ids import ClusterId, NodeId, ServiceId, TaskId
 from cluster.model.node import Node, NodeDescription, NodeSpec, Role
 from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL
@@ -23,10 +27,12 @@ from cluster.model.service import TaskSpec
 from cluster.model.standalone import GuestKind, GuestSpec
 from cluster.model.task import Task, TaskState
 from cluster.model.volume import VolumeBinding, VolumeMove
+from cluster.node.storage.recovery import pause_if_volumes_are_missing
 from cluster.state import changes as c
 from cluster.state.apply import apply
 from cluster.state.guests import guests
 from cluster.state.snapshot import Snapshot
+from cluster.store.proposer import checked_command
 
 M1, W1, W2 = NodeId("m1"), NodeId("w1"), NodeId("w2")
 RESUMED_INDEX, NOW = 1000, 5000.0
@@ -38,6 +44,14 @@ LAPTOP = Task(
     TaskSpec(""),
     node=W1,
     guest=GuestSpec(GuestKind.WIREGUARD, public_key=b"k" * 32),
+)
+DB = Task(
+    TaskId("t"),
+    ServiceId("s"),
+    "db",
+    TaskSpec("db", mounts=(Mount(MountKind.VOLUME, "/data", "shop_data"),)),
+    slot=1,
+    node=W1,
 )
 ON_W1 = VolumeBinding("shop_data", "db", 1, W1, "w1")
 ON_W2 = replace(ON_W1, node=W2, node_name="w2")
@@ -81,9 +95,12 @@ def restored(snapshot: Snapshot) -> Snapshot:
 
 def reviewed(snapshot: Snapshot, node: NodeId, lost: Snapshot | None) -> Snapshot:
     roster = b"" if lost is None else sealed_roster(lost)
-    result = after(snapshot, *review_untrusted(snapshot, node, roster, NOW))
-    assert not review_untrusted(result, node, roster, NOW)
-    return result
+    for _ in ("the level", "the rest"):
+        changes = review_untrusted(snapshot, node, roster, NOW)
+        checked_command(changes, snapshot.level)
+        snapshot = after(snapshot, *changes)
+    assert not review_untrusted(snapshot, node, roster, NOW)
+    return snapshot
 
 
 def settled(snapshot: Snapshot) -> Snapshot:
@@ -150,7 +167,7 @@ def test_laptop_gets_no_key_until_it_is_confirmed_or_attached_again() -> None:
 
     state = settled(restored(backup()))
     assert not has_key(state)
-    assert has_key(reviewed(state, W1, backup()))
+    assert has_key(settled(reviewed(restored(backup()), W1, backup())))
     assert has_key(after(state, c.PutGuest(LAPTOP)))
 
 
@@ -163,6 +180,7 @@ def test_late_roster_does_not_undo_what_followed_the_restore() -> None:
     lost = after(with_users(backup(), BOB), c.PutVolumeBinding(ON_W2))
     eve = User("eve", UserRole.ADMIN, b"eve", NOW + 1)
     state = with_users(settled(restored(backup())), ANN, BOB, eve)
+    state = after(state, c.PutTask(replace(DB, allocation=1)))
     assert reviewed(state, W2, lost).volumes["shop_data"] == {"db.1": ON_W2}
     state = after(state, c.BeginMove(VolumeMove("m", ("shop_data",), W1, M1, "m1")))
 
@@ -188,3 +206,42 @@ def test_only_connected_nodes_keep_a_restored_cluster_at_their_level() -> None:
     state = restored(backup(PREVIOUS_LEVEL))
     assert settled(state).level == LEVEL
     assert settled(reviewed(state, W1, None)).level == PREVIOUS_LEVEL
+
+
+def test_revoked_node_cannot_end_a_suspension_by_returning_late() -> None:
+    state = settled(restored(backup()))
+    late = reviewed(state, W2, with_users(backup(), ANN, BOB))
+    assert suspended_names(late) == ["user ann", "user bob", "guest alice"]
+
+
+def test_late_roster_does_not_move_a_volume_whose_tasks_are_gone() -> None:
+    lost = after(backup(), c.PutVolumeBinding(ON_W2))
+    state = reviewed(settled(restored(backup())), W2, lost)
+    assert state.volumes["shop_data"] == {"db.1": ON_W1}
+
+
+@pytest.mark.parametrize("level", [LEVEL, PREVIOUS_LEVEL])
+def test_anonymous_volume_keeps_its_target(level: int) -> None:
+    anonymous = replace(ON_W2, volume="a" * 64, target="/data", is_superseded=True)
+    lost = after(backup(), c.PutVolumeBinding(anonymous))
+    state = reviewed(restored(backup(level)), W2, lost)
+    assert state.volumes[anonymous.volume] == {"db.1": anonymous}
+
+
+def test_older_manager_gets_no_vote_while_anyone_is_suspended() -> None:
+    saved = backup(PREVIOUS_LEVEL)
+    check_voter(settled(reviewed(restored(saved), W1, saved)), W1)
+    state = settled(reviewed(restored(saved), W1, None))
+    check_voter(state, M1)
+    with pytest.raises(FailedPreconditionError, match="upgrade the node"):
+        check_voter(state, W1)
+
+
+def test_restored_manager_is_paused_only_if_its_host_directory_is_empty(tmp_path: Path) -> None:
+    directory = tmp_path / "pg"
+    state = after(backup(), c.PutVolumeBinding(replace(ON_W1, volume=str(directory), node=M1)))
+    assert pause_if_volumes_are_missing(state, M1, tmp_path)
+    (directory / "lost+found").mkdir(parents=True)
+    assert pause_if_volumes_are_missing(state, M1, tmp_path)
+    (directory / "PG_VERSION").touch()
+    assert not pause_if_volumes_are_missing(state, M1, tmp_path)
