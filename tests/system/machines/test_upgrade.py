@@ -140,6 +140,42 @@ def test_rolling_upgrade_fails_no_request(installed: Path) -> None:
         check_older_node_is_refused(layout, api)
 
 
+def test_nodes_return_to_the_previous_release_until_the_last_is_upgraded(installed: Path) -> None:
+    with lab.local_cluster(lab.short_directory(), managers=3, workers=1) as layout:
+        started: dict[str, set[str]] = {}
+
+        def running(name: str) -> set[str]:
+            return {task.id for task in lab.api_of(layout, "m2").running(name)}
+
+        def start(name: str) -> None:
+            """Run a service with the storage and the port that this release records more about."""
+            directory = Path.cwd() / f"{name}-data"
+            directory.mkdir()
+            mounts = f"--mount dst=/tmp/a --mount type=bind,src={directory},dst=/tmp/b"
+            command = f"service create -d --name {name} -p {PORT + len(started)}:80 {mounts}"
+            result = hivewire(lab.api_of(layout, "m2"), f"{command} host sleep 600")
+            assert result.exit_code == 0, result.output
+            started[name] = lab.wait_until(f"{name} runs", partial(running, name))
+
+        def install(release: str, version: str, *names: str) -> None:
+            installed.write_text(str(Path.cwd() / release))
+            for name in names:
+                upgrade(layout, name, version)
+                lab.wait_until_writable(lab.api_of(layout, "m2"))
+
+        start("old")
+        install("next", VERSION, "m2", "m3", "m1")  # the leader is new, and w1 holds the level
+        start("mixed")
+        install("old", previous_release.RELEASE, "m1", "m3", "m2")
+        start("returned")
+        install("next", VERSION, "w1", "m2", "m3", "m1")
+        start("new")
+
+        assert {name: running(name) for name in started} == started
+        logs = "".join(layout.log(node).read_text() for node in layout.nodes)
+        assert not any(it in logs for it in ("Traceback", "corrupt", "finish the upgrade")), logs
+
+
 def tasks(api: Api) -> dict[str, str]:
     """Return the node of each running task."""
     names = ("web", "h2", "caller", "shop_idle")
@@ -221,11 +257,11 @@ def restart(layout: Layout, name: str) -> None:
     )
 
 
-def upgrade(layout: Layout, name: str) -> None:
+def upgrade(layout: Layout, name: str, version: str = VERSION) -> None:
     restart(layout, name)
     lab.wait_until(
         "the node reports the new version",
-        lambda: versions(lab.api_of(layout, "m2"))[name] == VERSION,
+        lambda: versions(lab.api_of(layout, "m2"))[name] == version,
     )
 
 
