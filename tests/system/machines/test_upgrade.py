@@ -36,6 +36,7 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.layout import Layout, LocalNode
 from cluster.model.errors import ClusterError
 from cluster.model.version import VERSION
+from cluster.volumes.catalog import Catalog
 from deploy.demo.api import Api
 from deploy.demo.traffic import HTTPS_HOSTNAME, PORT
 from tests.e2e import lab
@@ -174,6 +175,54 @@ def test_nodes_return_to_the_previous_release_until_the_last_is_upgraded(install
         assert {name: running(name) for name in started} == started
         logs = "".join(layout.log(node).read_text() for node in layout.nodes)
         assert not any(it in logs for it in ("Traceback", "corrupt", "finish the upgrade")), logs
+
+
+def test_backup_of_the_previous_release_is_restored_during_and_after_the_upgrade(
+    installed: Path,
+) -> None:
+    with lab.local_cluster(lab.short_directory(), managers=1, workers=1) as layout:
+        api = lab.api_of(layout, "m1")
+
+        def run(arguments: str) -> str:
+            result = hivewire(api, arguments)
+            assert result.exit_code == 0, result.output
+            return result.output
+
+        def start(name: str) -> None:
+            on_worker = "--constraint node.role==worker --mount dst=/tmp/data"
+            run(f"service create --name {name} {on_worker} host sleep 600")
+
+        def volumes_of_db() -> dict[str, str]:
+            (task,) = api.running("db")
+            return dict(Catalog(layout.data_root(layout.node("w1")), lambda: 0.0).used_by(task.id))
+
+        def restore() -> str:
+            run("swarm leave --force")
+            return run("swarm restore backup --key-file key")
+
+        start("web")
+        web = {task.id for task in api.running("web")}
+        for name in ("ann", "bob"):
+            run(f"user add {name}")
+        Path("key").write_text(run("swarm backup backup"))
+        installed.write_text(str(Path.cwd() / "next"))
+        restart(layout, "m1")
+        lab.wait_until("m1 is upgraded", lambda: versions(api)["m1"] == VERSION)
+
+        assert "access: user ann, user bob" in restore()  # w1 keeps no roster yet
+        run("user add bob --output bob-again")
+        run("user rm ann")
+        restart(layout, "w1")
+        lab.wait_until("w1 is upgraded", lambda: versions(api)["w1"] == VERSION)
+        start("db")
+        volumes = volumes_of_db()
+        assert volumes
+
+        assert "Suspended" not in restore()
+        assert "ann" not in run("user ls")
+        start("db")
+        assert volumes_of_db() == volumes
+        assert {task.id for task in api.running("web")} == web
 
 
 def tasks(api: Api) -> dict[str, str]:
