@@ -24,7 +24,7 @@ from tests.netns.dual_stack import add_lan6
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
 from tests.netns.packets import datagram
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
-from tests.support.prerequisites import TUN, program, requires
+from tests.support.prerequisites import LEGACY_IPTABLES, TUN, program, requires
 
 pytestmark = requires(program("nft"), program("iptables"), program("ip"), program("tc"))
 WEB, FOREIGN = Replica("web", 2, 12), Replica("foreign", 1, 11)
@@ -56,11 +56,13 @@ for pair in "iptables-BACKEND {underlay(3)}" "ip6tables-BACKEND {lan6(3)}"; do
     $1 -A INPUT -p udp --dport 4789 -j ACCEPT
     for p in tcp udp; do $1 -A INPUT -i eth0 -s $2 -p $p --dport {PUBLISHED} -j ACCEPT; done
 done"""
-FIREWALLS = {
-    "nftables": NFTABLES,
-    "iptables-nft": IPTABLES.replace("BACKEND", "nft"),
-    "iptables-legacy": IPTABLES.replace("BACKEND", "legacy"),
-}
+FIREWALLS = [
+    pytest.param(NFTABLES, id="nftables"),
+    pytest.param(IPTABLES.replace("BACKEND", "nft"), id="iptables-nft"),
+    pytest.param(
+        IPTABLES.replace("BACKEND", "legacy"), id="iptables-legacy", marks=requires(LEGACY_IPTABLES)
+    ),
+]
 
 
 def shell(lab: Lab, script: str) -> str:
@@ -86,7 +88,7 @@ async def seen_clients(place: Path, address: Address) -> set[str]:
     return {(await it(place, address, PUBLISHED))[1] for it in (tcp_request, udp_request)}
 
 
-@pytest.mark.parametrize("firewall", FIREWALLS.values(), ids=list(FIREWALLS))
+@pytest.mark.parametrize("firewall", FIREWALLS)
 async def test_only_allowed_clients_connect_even_without_a_daemon(
     three: Lab, firewall: str
 ) -> None:
