@@ -137,15 +137,24 @@ def _denials(port: PortSpec, nodes: Mapping[tuple[str, str], list[str]]) -> Iter
         yield Denial(f"{port.published_port}/{port.protocol}", clients, shown, command)
 
 
-def follows_firewall(current: Service | None, spec: ServiceSpec) -> bool:
+def follows_firewall(
+    current: Service | None, spec: ServiceSpec, *, may_deploy: bool = True
+) -> bool:
     """Return whether a service's ports follow the firewall once it has `spec`, from level 4 on.
 
     A service from an earlier release does so from its next deployment. Scaling it and rolling it
     back are no deployments, because nobody expects them to close a port.
+
+    Args:
+        current: The stored service, or None for a new one.
+        spec: The requested spec.
+        may_deploy: Whether the request counts as a deployment if it leaves the spec unchanged.
     """
     if current is None or current.follows_firewall or not current.spec.ports:
         return True
     old = current.spec
     is_scaled = replace(spec, replicas=old.replicas, docker=old.docker) == old
     is_same = spec.replicas == old.replicas and is_scaled
-    return is_same or not (is_scaled or spec == current.previous_spec)
+    if is_same:
+        return may_deploy
+    return not (is_scaled or spec == current.previous_spec)

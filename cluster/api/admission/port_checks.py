@@ -14,9 +14,10 @@ from cluster.model.node import SCTP_NEEDS, Node, node_name
 from cluster.model.service import PortSpec, PublishMode, ServiceSpec, publishes_sctp
 from cluster.model.standalone import PortRequest
 from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label
+from cluster.model.task import Task
 from cluster.state import firewall
 from cluster.state.firewall import Reports
-from cluster.state.guests import displaced_ports, occupied_ports
+from cluster.state.guests import displaced_ports, guest_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family, shortened
 
@@ -110,6 +111,22 @@ def container_port_warnings(
         for port in numbered
     )
     return _closed_port_warnings(ports, {hostname: faults})
+
+
+def guest_port_warnings(
+    guest: Task, snapshot: Snapshot, hostname: str, faults: tuple[Fault, ...]
+) -> list[str]:
+    """Warn about a guest's ports that firewalls close, given its own node's name and faults."""
+    if not guest.follows_firewall:
+        return []
+    own = {hostname: faults}
+    others = (it for it in snapshot.nodes.values() if it.id != guest.node)
+    everywhere = {node_name(it): it.description.faults for it in others} | own
+    warnings: list[str] = []
+    for port in guest_ports(guest):
+        reports = everywhere if port.mode is PublishMode.INGRESS else own
+        warnings += _closed_port_warnings([port], reports)
+    return warnings
 
 
 def _closed_port_warnings(ports: Iterable[PortSpec], reports: Reports) -> list[str]:

@@ -52,7 +52,7 @@ from cluster.model.errors import (
     UnimplementedError,
 )
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
-from cluster.model.label_names import SCHEDULE_LABEL
+from cluster.model.label_names import SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.service import (
     HOST_FIREWALLS,
     Service,
@@ -110,6 +110,7 @@ def update_change(
     auth: str = "",
     auth_from: str = "",
     images: LocalNames | None = None,
+    is_edit: bool = False,
 ) -> PutService:
     """Validate a service update or rollback, and return the change that applies it.
 
@@ -121,6 +122,7 @@ def update_change(
         auth: New `X-Registry-Auth` credentials. If empty, existing credentials are kept.
         auth_from: Source of the kept credentials: `spec` (the default) or `previous-spec`.
         images: The local images in this manager's store, where names are also looked up.
+        is_edit: Whether the request comes from `service update`.
 
     Raises:
         ClusterError: If the spec is invalid or conflicts with the cluster state.
@@ -146,6 +148,9 @@ def update_change(
         or _differs_only_in_login(service.spec, spec)
     )
     has_rollout = body is None and not spec.mode.is_job  # nothing would complete a job's status
+    # Outside a stack, only `docker service scale` sends the same spec without marking an edit.
+    may_deploy = body is not None and (is_edit or STACK_LABEL in spec.labels)
+    follows = follows_firewall(service, spec, may_deploy=may_deploy)
     changed = replace(
         service,
         spec=spec,
@@ -153,7 +158,7 @@ def update_change(
         rebalance=None,
         update_status=_requested_rollback(now) if has_rollout else None,
         meta=replace(service.meta, updated_at=now),
-        follows_firewall=snapshot.level >= HOST_FIREWALLS.level and follows_firewall(service, spec),
+        follows_firewall=snapshot.level >= HOST_FIREWALLS.level and follows,
     )
     check_bound_data(changed, snapshot, is_rollback=body is None)
     return PutService(changed, expect=service.meta.version)

@@ -16,6 +16,7 @@ from aiohttp import web
 from msgspec import structs
 
 from cluster.aio.waiting import poll_until
+from cluster.api.admission.port_checks import guest_port_warnings
 from cluster.api.backend.interfaces import StoreAndLocal
 from cluster.api.backend.local_node import LocalGuests
 from cluster.api.docker_json.fields import Json
@@ -69,7 +70,8 @@ async def inspect(backend: StoreAndLocal, request: web.Request) -> web.Response:
 async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
     """Attach a guest on this node to a network.
 
-    Create a guest or update the one with this name, and respond once it is usable.
+    Create a guest or update the one with this name, and respond once it is usable. `Warnings`
+    names its ports that a firewall closes.
 
     Raises:
         FailedPreconditionError: If this node is rootless.
@@ -93,7 +95,9 @@ async def attach(backend: StoreAndLocal, request: web.Request) -> web.Response:
     except ClusterError:
         await _remove_own(backend, wanted.id)  # a guest that existed before has another ID
         raise
-    return json_response(_view(backend, task), 201)
+    hostname = backend.engine_info().hostname
+    warnings = guest_port_warnings(task, backend.snapshot(), hostname, backend.board.current())
+    return json_response(_view(backend, task) | {"Warnings": warnings}, 201)
 
 
 @routes.delete(PATH + "/{id}")

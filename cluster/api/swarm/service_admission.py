@@ -95,6 +95,7 @@ class ServiceRequest:
                 auth=self.auth,
                 auth_from=subject.auth_from,
                 images=self.images,
+                is_edit=self.is_edit,
             )
         if self.is_rollback:
             return change

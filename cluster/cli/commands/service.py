@@ -257,8 +257,10 @@ def _scale(daemon: Client, name: str, replicas: int) -> JsonObject:
     item = daemon.get(f"/services/{segment(name)}")
     if item.get("Spec.Mode.Replicated") is None:
         raise CliError(f"{name}: scale can only be used with replicated mode")
-    spec = {**item.fields("Spec"), "Mode": {"Replicated": {"Replicas": replicas}}}
-    _post_update(daemon, item, spec, {})
+    # The managers would take an unchanged spec for a deployment.
+    if item.number("Spec.Mode.Replicated.Replicas") != replicas:
+        spec = {**item.fields("Spec"), "Mode": {"Replicated": {"Replicas": replicas}}}
+        _post_update(daemon, item, spec, {})
     echo(f"{name} scaled to {replicas}")
     return item
 

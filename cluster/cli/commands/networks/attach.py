@@ -9,7 +9,7 @@ import click
 
 from cluster.cli.guests import wg_quick
 from cluster.cli.service_options.publish import format_port, read_publish
-from cluster.client.api import segment
+from cluster.client.api import Client, segment
 from cluster.client.errors import for_each
 from cluster.client.json_object import JsonObject
 from cluster.terminal import values
@@ -97,7 +97,7 @@ def attach(
     if is_tap != bool(command):
         raise click.UsageError("expected --tap and a command together: --tap -- COMMAND...")
     daemon = client()
-    post = partial(daemon.post, _PATH, body={
+    post = partial(_post, daemon, {
         "Name": name,
         "Network": network,
         "Kind": chosen[0],
@@ -117,6 +117,14 @@ def attach(
         echo(wg_quick.configuration(post()))
     else:
         echo(post().text("Address").partition("/")[0])
+
+
+def _post(daemon: Client, body: dict[str, object]) -> JsonObject:
+    """Create or update a guest, print the daemon's warnings, and return the guest."""
+    guest = daemon.post(_PATH, body=body)
+    for warning in guest.texts("Warnings"):
+        echo(warning, err=True)
+    return guest
 
 
 def _daemon_path(path: str) -> str:
