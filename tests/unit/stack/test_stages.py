@@ -213,7 +213,7 @@ async def test_write_detects_a_change_since_the_trial(shell: Shell) -> None:
         return await asyncio.to_thread(daemon.get, "/services/web")
 
     first = await write("v1", None)
-    await shell.run("service", "scale", "-d", "web=1")  # changes only the version
+    await shell.run("service", "update", "-d", "web")  # changes only the version
     second = await write("v2", first)
     for outdated in (None, first):
         with pytest.raises(CliError, match="changed by another client"):
