@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from tests.unit.cli.commands.test_host_firewall import CREATE, make_old, run, stored
+from cluster.state.changes import PutService
 from tests.unit.cli.conftest import Shell
 
 
@@ -12,8 +14,9 @@ from tests.unit.cli.conftest import Shell
 async def test_port_stays_open_if_scaling_or_a_rollback_keeps_the_spec(
     shell: Shell, command: str
 ) -> None:
-    await run(shell, CREATE)
-    await run(shell, "service update -d web")  # the previous spec is now the current one
-    await make_old(shell)
-    await run(shell, command)
-    assert not stored(shell).follows_firewall
+    await shell.run("service", "create", "-d", "--name", "web", "-p", "8080:80", "host", "true")
+    (service,) = shell.backend.snapshot().services.values()
+    old = replace(service, previous_spec=service.spec, follows_firewall=False)
+    await shell.backend.propose([PutService(old, service.meta.version)])
+    await shell.run(*command.split())
+    assert not shell.backend.snapshot().services[service.id].follows_firewall
