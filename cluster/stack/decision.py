@@ -26,7 +26,7 @@ from cluster.stack.inputs import Inputs
 from cluster.stack.observations import Observations
 from cluster.stack.storage.relative_mounts import resolve_mounts
 from cluster.stack.storage.renamed_sources import check_renamed_sources
-from cluster.stack.storage.shared_volumes import with_shared_volumes
+from cluster.stack.storage.shared_volumes import with_declared_sharing, with_shared_volumes
 from cluster.stack.storage.shipping import Shipper
 from cluster.stack.storage.volume_decision import DeclaredVolumes, with_image_volumes
 
@@ -58,6 +58,7 @@ def decide(inputs: Inputs, observed: Observations, frozen: frozenset[str]) -> De
     if inputs.project.uses_name:
         check_renamed_sources(stack, observed.deployed)
     stack = with_image_volumes(stack, observed.deployed, declared, observed.earlier_paths, frozen)
+    stack = with_declared_sharing(stack, observed.deployed.services)
     stack = replace(stack, services=with_shared_volumes(stack.services))
     return Decision(_with_pre_start_jobs(stack), images)
 

@@ -35,7 +35,7 @@ from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.stack.shipped_directories import SHIPPED_LABEL
 from cluster.stack.storage.image_volumes import is_image_volume
-from cluster.stack.storage.shared_volumes import share_directories
+from cluster.stack.storage.shared_volumes import share_directories, written_host_paths
 from cluster.stack.storage.shipping import (
     LocalFile,
     LocalSource,
@@ -443,6 +443,13 @@ def _check_sharing_is_declared(use: _Use, undeclared: set[str], deployed: Deploy
     is_implied = name in undeclared and _is_shared(JsonObject(use.spec))
     if not is_implied or _is_shared(deployed.services.get(name, JsonObject({}))):
         return
+    if paths := written_host_paths(JsonObject(use.spec)):
+        raise use.error(
+            f"all replicas would run on its node, and write to {min(paths)} too, which corrupts a "
+            f"database. If they can share it, add `{SHARED_VOLUMES_LABEL}: 'true'` to "
+            "deploy.labels. For a copy on each node, add `max_replicas_per_node: 1` to "
+            "deploy.placement"
+        )
     for path in use.image_volumes:
         if _is_writable(use) and is_below(f"{use.target}/", path):
             raise use.error(

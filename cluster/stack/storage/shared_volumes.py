@@ -7,20 +7,71 @@ that are created later, so the client adds their requirements to the earlier one
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from cluster.client.json_object import JsonObject
 from cluster.compose.fields import MOUNTS, Json
+from cluster.compose.stack import Stack
+from cluster.compose.tree import Problems
 from cluster.model.labels import (
     NEAR_VOLUMES_LABEL,
     NEAR_VOLUMES_MAX,
     NODE_BOUND_LABEL,
     SHARED_VOLUMES_LABEL,
 )
-from cluster.model.volume import is_node_directory
+from cluster.model.volume import is_node_directory, is_system_path
 
 _IMAGE = "TaskTemplate.ContainerSpec.Image"
 _PLACEMENT = "TaskTemplate.Placement"
+
+
+def with_declared_sharing(stack: Stack, deployed: Mapping[str, JsonObject]) -> Stack:
+    """Return the stack after checking that it says which replicas share their volumes.
+
+    If a service with the same image writes to all volumes of several replicas, these may be web
+    servers that need their worker's files, or databases with a backup service. Either guess loses
+    data, so only a service that already has several replicas may leave that open, and keeps what it
+    has. The same goes for readers that also write to a host path.
+
+    Args:
+        stack: The desired stack.
+        deployed: The specs of its existing services, by name.
+
+    Raises:
+        ComposeError: If any other such service lacks the label.
+    """
+    problems = Problems()
+    originals = [JsonObject(it) for it in stack.services]
+    services: list[Json] = []
+    for service in originals:
+        with problems.collect():
+            if (other := _possible_sharer(service, originals)) is None:
+                services.append(service.fields())
+                continue
+            volume = min(_volumes(service) & _written(other))
+            doubt = f"{other.text('Name')} writes to its volume {volume}"
+            services.append(_as_declared(stack, service, deployed, doubt))
+    problems.check()
+    return replace(stack, services=services)
+
+
+def _as_declared(
+    stack: Stack, service: JsonObject, deployed: Mapping[str, JsonObject], doubt: str
+) -> Json:
+    """Return a spec that shares its volumes if its file says so, or else if it does today."""
+    name = service.text("Name")
+    stored = deployed.get(name, JsonObject({}))
+    if _has_label(stored):
+        return _labeled(service, SHARED_VOLUMES_LABEL, "true").fields()
+    is_declared = SHARED_VOLUMES_LABEL in service.fields("Labels")
+    if is_declared or stored.number("Mode.Replicated.Replicas") > 1:
+        return service.fields()
+    raise stack.definitions["service"][name].error(
+        f"{name} has several replicas, and {doubt}. If the replicas can write to the same files, "
+        f'add `{SHARED_VOLUMES_LABEL}: "true"` to deploy.labels. If each needs its own copy, as a '
+        f'database does, add `{SHARED_VOLUMES_LABEL}: "false"`'
+    )
 
 
 def with_shared_volumes(specs: Sequence[Json]) -> list[Json]:
@@ -28,7 +79,8 @@ def with_shared_volumes(specs: Sequence[Json]) -> list[Json]:
     originals = [JsonObject(it) for it in specs]
     services = [
         _labeled(original, SHARED_VOLUMES_LABEL, "true")
-        if _shares_by_default(original, originals)
+        if _writer_of_read_volume(original, originals) is not None
+        and not written_host_paths(original)
         else original
         for original in originals
     ]
@@ -62,23 +114,45 @@ def share_directories(spec: Json, volumes: set[str]) -> None:
         spec.update(_labeled(service, SHARED_VOLUMES_LABEL, "true").fields())
 
 
-def _shares_by_default(service: JsonObject, services: Sequence[JsonObject]) -> bool:
-    """Return whether the stack shows that a service's replicas expect the same files.
-
-    They do if they only read another service's volume, or if a service with the same image writes
-    to all of their volumes too. Otherwise, they could be database servers with their own data.
-    """
-    if not _may_share(service):
-        return False
-    others = [it for it in services if it is not service and not _is_global(it)]
+def _possible_sharer(service: JsonObject, services: Sequence[JsonObject]) -> JsonObject | None:
+    """Return a service whose files the replicas of `service`, which write, may all expect."""
     if not _written(service):
-        return any(_written(it) & _volumes(service) for it in others)
+        return _writer_of_read_volume(service, services) if written_host_paths(service) else None
     # Two roles of one database have the same image too, but are usually placed apart.
-    return not service.fields(_PLACEMENT) and any(
-        other.text(_IMAGE) == service.text(_IMAGE) and _written(service) <= _written(other)
-        for other in others
+    if not _may_share(service) or service.fields(_PLACEMENT):
+        return None
+    twins = (
+        other
+        for other in _neighbors(service, services)
+        if other.text(_IMAGE) == service.text(_IMAGE) and _written(service) <= _written(other)
         if other.get("Mode.ReplicatedJob") is None  # it may only initialize a database
     )
+    return next(twins, None)
+
+
+def _writer_of_read_volume(
+    service: JsonObject, services: Sequence[JsonObject]
+) -> JsonObject | None:
+    """Return a service that writes to a volume of several replicas which only read theirs."""
+    if not _may_share(service) or _written(service):
+        return None
+    writers = (it for it in _neighbors(service, services) if _written(it) & _volumes(service))
+    return next(writers, None)
+
+
+def _neighbors(service: JsonObject, services: Sequence[JsonObject]) -> list[JsonObject]:
+    return [it for it in services if it is not service and not _is_global(it)]
+
+
+def written_host_paths(service: JsonObject) -> set[str]:
+    """Return the host paths that a service's replicas would write to together on one node."""
+    binds = (it for it in service.items(MOUNTS) if it.text("Type") == "bind")
+    written = {it.text("Source") for it in binds if not it.flag("ReadOnly")}
+    return {it for it in written if not is_system_path(it) and ".Task." not in it}
+
+
+def _has_label(service: JsonObject) -> bool:
+    return service.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
 
 
 def _may_share(service: JsonObject) -> bool:
@@ -93,9 +167,8 @@ def _is_global(service: JsonObject) -> bool:
 
 
 def _is_on_one_node(service: JsonObject) -> bool:
-    is_shared = service.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
     return not _is_global(service) and (
-        is_shared or service.number("Mode.Replicated.Replicas") <= 1
+        _has_label(service) or service.number("Mode.Replicated.Replicas") <= 1
     )
 
 

@@ -66,12 +66,13 @@ def test_chain_of_volumes_is_on_one_node_in_any_order(
 @pytest.mark.parametrize(
     ("replicated", "deploy", "other", "is_shared"),
     [
-        ("'v1:/1'", "", "image: a, volumes: ['v1:/1']", True),
+        ("'v1:/1'", "", "image: a, volumes: ['v1:/1']", False),
+        ("'v1:/1:ro', '/srv/pg:/2'", "", "image: b, volumes: ['v1:/1']", False),
         ("'v1:/1:ro'", "", "image: b, volumes: ['v1:/1']", True),
         ("'v1:/1'", "", "image: b, volumes: ['v1:/1']", False),
         ("'v1:/1'", "", "image: a, volumes: ['v1:/1:ro']", False),
         ("'v1:/1'", "", "image: a, volumes: ['v1:/1'], deploy: {mode: replicated-job}", False),
-        ("'v1:/1'", "", "image: a, volumes: ['v1:/1'], deploy: {replicas: 3}", True),
+        ("'v1:/1'", "", "image: a, volumes: ['v1:/1'], deploy: {replicas: 3}", False),
         ("'v1:/1', 'v2:/2'", "", "image: a, volumes: ['v1:/1']", False),
         ("'v1:/1', '/srv:/2'", "labels: [hivewire.node-bound=true]", "image: a, volumes: ['v1:/1']",
          False),
@@ -82,7 +83,7 @@ def test_chain_of_volumes_is_on_one_node_in_any_order(
          False),
     ],
 )  # fmt: skip
-def test_replicas_share_by_default_only_if_the_stack_shows_that_they_can(
+def test_replicas_share_by_default_only_if_they_only_read(
     replicated: str, deploy: str, other: str, is_shared: bool
 ) -> None:
     first, _ = specs(f"image: a, volumes: [{replicated}], deploy: {{replicas: 2, {deploy}}}", other)
