@@ -37,6 +37,16 @@ NEW_VOLUME = "NEW_VOLUME"
 """The placeholder for a copy's destination. A binding does not record its volume's target."""
 
 
+class HiddenDataError(FailedPreconditionError):
+    """A spec separates replicas from their data."""
+
+    def __init__(self, message: str, bindings: list[VolumeBinding], if_missing: str) -> None:
+        """Take the bindings, and the message in case none of their volumes exists any more."""
+        super().__init__(message)
+        self.bindings = bindings
+        self.if_missing = if_missing
+
+
 def check_bound_data(service: Service, snapshot: Snapshot, *, is_rollback: bool = False) -> None:
     """Check that all replicas of a new or changed service would start with their data.
 
@@ -71,7 +81,23 @@ def check_bound_data(service: Service, snapshot: Snapshot, *, is_rollback: bool 
             "If these files are only logs or a cache, you can instead add the service label "
             f"{NODE_BOUND_LABEL}=false to the change."
         )
-    raise FailedPreconditionError("\n  ".join(lines))
+    if_missing = _missing_volumes_text(found, service, snapshot)
+    raise HiddenDataError("\n  ".join(lines), [it.binding for it in found], if_missing)
+
+
+def _missing_volumes_text(found: list[HiddenData], service: Service, snapshot: Snapshot) -> str:
+    places = (
+        f"{binding.owner} is bound to {binding.volume} on node {binding.node_name}, where the "
+        "volume is missing"
+        for binding in (it.binding for it in found)
+    )
+    commands = [*_stop_commands(found, service, snapshot), *(_release(it.binding) for it in found)]
+    return (
+        f"{'; '.join(dict.fromkeys(places))}.\n"
+        "  If you need its data, put the volume back or restore it, and mount it.\n"
+        f"  If it was deleted on purpose, run these commands, and apply the change again:\n"
+        f"{script(commands)}"
+    )
 
 
 def unmounted_volume_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:

@@ -165,7 +165,7 @@ async def _delete_unused(backend: LocalNode, candidates: Sequence[Volume]) -> Js
             continue
         size = await backend.volumes.size_bytes(volume.name)
         try:
-            await _remove(backend, volume.name)
+            await _remove(backend, volume.name, keeps_bound=True)
         except (ConflictError, NotFoundError):
             continue
         deleted.append(volume.name)
@@ -181,11 +181,18 @@ def _history(backend: LocalNode) -> set[str]:
 
 
 async def _remove(
-    backend: LocalNode, name: str, ended: Collection[str] = (), *, is_offline: bool = False
+    backend: LocalNode,
+    name: str,
+    ended: Collection[str] = (),
+    *,
+    is_offline: bool = False,
+    keeps_bound: bool = False,
 ) -> None:
     skips_managers = is_offline or backend.membership().state is LocalState.INACTIVE
     async with backend.volumes.replacement_lock(name):
         permit = RemovalPermit() if skips_managers else await _permit(backend, name)
+        if permit.is_bound and keeps_bound:  # such as a restored volume, even an empty one
+            raise ConflictError(f"remove {name}: volume is bound")
         if not (permit.is_stale or permit.is_bound):
             await backend.volumes.remove(name, ended)
             return

@@ -4,7 +4,10 @@ The scheduler knows only bound volumes. A volume that a user has created and fil
 therefore bound to that node before the service is stored. If several nodes have it, all copies are
 bound, and a single replica waits until a constraint or a release has left one (`volumes.heirs`).
 
-Invariant: a node can claim a volume only for a service that the scheduler could give it anyway.
+Invariants:
+- A node can claim a volume only for a service that the scheduler could give it anyway.
+- A request is refused if no binding can lead the service to a volume that exists, or is declared to
+  exist. Each refusal has a remedy that needs no answer from a lost node.
 """
 
 from __future__ import annotations
@@ -25,8 +28,9 @@ from cluster.api.backend.remote_nodes import RemoteNodes
 from cluster.api.http.node_client import NodeApi
 from cluster.control.constraints import meets
 from cluster.model.container import Mount
-from cluster.model.errors import ClusterError
+from cluster.model.errors import ClusterError, FailedPreconditionError
 from cluster.model.ids import ServiceId, TaskId
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.service import ServiceMode, ServiceSpec
 from cluster.model.task import Task
@@ -47,7 +51,11 @@ class _Listing(msgspec.Struct, rename="pascal"):
 async def find_existing_volumes(
     backend: RemoteNodes, spec: ServiceSpec, snapshot: Snapshot
 ) -> tuple[list[PutVolumeBinding], list[str]]:
-    """Return the bindings to commit with `spec`, and the warnings for the user."""
+    """Return the bindings to commit with `spec`, and the warnings for the user.
+
+    Raises:
+        FailedPreconditionError: If a replica might start without the files of an existing volume.
+    """
     new = unclaimed_volumes(spec, snapshot)
     if len(snapshot.nodes) == 1:
         new.clear()
@@ -61,6 +69,7 @@ async def find_existing_volumes(
     bindings, warnings = _bind(new, spec, snapshot, listings)
     warnings += check_settings(spec, snapshot, listings)
     if silent := sorted(node_name(it) for it in nodes if it.id not in listings):
+        _check_external_volumes(new, spec, listings, silent)
         warnings += (
             f"failed to look for the volume {name} on {', '.join(silent)}: no response. A copy "
             "there keeps its driver options, and tasks on other nodes do not get its files"
@@ -115,15 +124,62 @@ def _bind(
                 PutVolumeBinding(VolumeBinding(volume, EXISTING, 0, node.id, node_name(node)))
                 for node in candidates
             )
-        else:
+        elif spec.mode.is_global:
             warnings.append(
-                f"the volume {volume} exists on {', '.join(sorted(map(node_name, holders)))}, but "
-                "a task on another node gets an empty one. If the service uses the wrong copy, "
-                "remove the service, give up that copy with "
-                f"`hivewire volume release {volume} --node NODE`, and create the service with a "
-                "constraint for the right node, which must be active"
+                f"the volume {volume} exists on {_listed(holders)}, but a task on another node "
+                "gets an empty one"
             )
+        else:
+            _check_copies(volume, spec, holders, [it for it in nodes if it.id in eligible])
     return bindings, warnings
+
+
+def _check_copies(
+    volume: str, spec: ServiceSpec, holders: list[Node], eligible: list[Node]
+) -> None:
+    """Check that each replica finds a volume that stays unbound, wherever it is scheduled."""
+    found = f"the volume {volume} exists on {_listed(holders)}"
+    lacking = [it for it in eligible if it not in holders]
+    if len(lacking) == len(eligible):
+        raise FailedPreconditionError(
+            f"{found}, where the service cannot run. To use its files, make such a node active, "
+            "and let the service's constraints allow it. To start without them, run "
+            f"`hivewire volume create --node NODE {volume}` for a node that they allow"
+        )
+    if spec.settings.shares_volumes:
+        raise FailedPreconditionError(
+            f"{found}, and it is not known which copy the replicas share. Add the constraint "
+            "`node.hostname==NODE` for the node that has the right one"
+        )
+    if lacking:
+        raise FailedPreconditionError(
+            f"{found}, but a task on {_listed(lacking)} would get an empty one. To use the "
+            f"existing files, add constraints such as `node.id!={lacking[0].id}`. To accept "
+            f"an empty volume there, run `hivewire volume create --node NODE {volume}`"
+        )
+
+
+def _check_external_volumes(
+    new: set[str], spec: ServiceSpec, listings: Listings, silent: list[str]
+) -> None:
+    """Check that no volume which a stack declares `external` can only be on a silent node."""
+    if STACK_LABEL not in spec.labels or spec.mode.is_global:
+        return
+    # Both clients put the stack's label on the mounts of all its other volumes.
+    mounts = local_mounts(spec.task, spec.settings)
+    external = {it.source for it in mounts if STACK_LABEL not in dict(it.labels)}
+    for volume in sorted(it for it in external & new if "/" not in it and not is_template(it)):
+        if not any(volume in it for it in listings.values()):
+            raise FailedPreconditionError(
+                f"failed to find the external volume {volume}: no response from "
+                f"{', '.join(silent)}, and no other node has it. Deploy again when they respond, "
+                "or restore the volume. To start without its files, run "
+                f"`hivewire volume create --node NODE {volume}`"
+            )
+
+
+def _listed(nodes: list[Node]) -> str:
+    return ", ".join(sorted(map(node_name, nodes)))
 
 
 def _single_replica_candidates(holders: list[Node], spec: ServiceSpec) -> list[Node]:
@@ -131,6 +187,18 @@ def _single_replica_candidates(holders: list[Node], spec: ServiceSpec) -> list[N
     if spec.mode is not ServiceMode.REPLICATED or spec.replicas > 1:
         return []
     return [it for it in holders if meets(it, spec.task.placement.constraints)]
+
+
+async def are_missing(
+    backend: RemoteNodes, bindings: list[VolumeBinding], snapshot: Snapshot
+) -> bool:
+    """Return whether the node of each binding answers that it lacks the volume."""
+    if any("/" in it.volume or is_template(it.volume) for it in bindings):
+        return False
+    nodes = [snapshot.nodes[it] for it in {it.node for it in bindings} if it in snapshot.nodes]
+    answers = await asyncio.gather(*(volumes_of(backend, it) for it in nodes))
+    listings = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
+    return all(it.node in listings and it.volume not in listings[it.node] for it in bindings)
 
 
 async def volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolume] | None:

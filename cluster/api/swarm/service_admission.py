@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from cluster.api.admission import retired_secrets
+from cluster.api.admission.bound_data import HiddenDataError
 from cluster.api.admission.egress_checks import running_task_warnings
 from cluster.api.admission.ineffective_settings import check_effects
 from cluster.api.admission.moved_tags import check_moved_tag
@@ -28,7 +29,8 @@ from cluster.api.local_images.grants import LoginResult, verify_login, with_gran
 from cluster.api.local_images.pinning import check_reserved
 from cluster.api.local_images.tags import LocalNames
 from cluster.api.swarm.anonymous_volumes import check_anonymous_volumes
-from cluster.api.swarm.existing_volumes import find_existing_volumes, unclaimed_volumes
+from cluster.api.swarm.existing_volumes import are_missing, find_existing_volumes, unclaimed_volumes
+from cluster.model.errors import FailedPreconditionError
 from cluster.model.service import Service
 from cluster.state.changes import Change, PutService, PutVolumeBinding, RelabelFile
 from cluster.state.snapshot import Snapshot
@@ -162,7 +164,12 @@ async def admit_service(
         ClusterError: If a check refuses the request.
     """
     now = backend.now()
-    service = request.change(snapshot, now).service
+    try:
+        service = request.change(snapshot, now).service
+    except HiddenDataError as error:
+        # A missing volume never ends a binding, but it cannot be mounted or copied either.
+        is_missing = await are_missing(backend, error.bindings, snapshot)
+        raise FailedPreconditionError(error.if_missing if is_missing else str(error)) from None
     spec = service.spec
     if not request.is_rollback:
         check_effects(service, snapshot, backend.engine_info())

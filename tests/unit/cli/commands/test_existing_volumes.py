@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from socket import socket
+from unittest.mock import patch
 
 import pytest
 
 from cluster.cli.commands.backup import warn_of_other_copies
 from cluster.client.api import Client
-from cluster.model.ids import ServiceId
-from cluster.model.node import NodeState
+from cluster.model.ids import NodeId, ServiceId
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.node import NodeState, Role
 from cluster.model.volume import RESTORED, VolumeBinding
 from cluster.state.changes import PutNode, PutService, PutVolumeBinding
 from cluster.state.volumes import bindings_of
 from cluster.volumes.store import VolumeStore
+from tests.fakes.backend import make_node
 from tests.support.overtaking import overtaken
 from tests.unit.cli.commands.conftest import WORKER
 from tests.unit.cli.conftest import Shell
@@ -72,8 +77,11 @@ async def test_released_volume_is_not_bound_again(shell: Shell, target: VolumeSt
 
 async def test_excluded_node_cannot_claim_a_volume(shell: Shell, target: VolumeStore) -> None:
     await target.create("filled", {}, {})
-    output = await shell.run(*CREATE, "--constraint=node.role==manager", "nginx")
-    assert "exists on w1, but a task on another node gets an empty one" in output
+    output = await shell.run(*CREATE, "--constraint=node.role==manager", "nginx", code=1)
+    assert "exists on w1, where the service cannot run" in output
+    assert bound_nodes(shell) == []
+    await shell.run("volume", "create", "--node", "n1", "filled")
+    await shell.run(*CREATE, "--constraint=node.role==manager", "nginx")
     assert bound_nodes(shell) == []
 
 
@@ -84,13 +92,78 @@ async def test_silent_node_is_named_for_a_new_volume(shell: Shell, state: NodeSt
     assert "w1" not in await shell.run("service", "scale", "-d", "app=0")
 
 
-async def test_several_copies_are_named(shell: Shell, target: VolumeStore) -> None:
+async def test_replicas_are_refused_if_one_may_miss_the_copies(
+    shell: Shell, target: VolumeStore
+) -> None:
     for store in (target, shell.backend.volumes):
         await store.create("filled", {}, {})
-    assert "exists on n1, w1" in await shell.run(*CREATE, "--replicas=2", "nginx")
+    third = make_node(NodeId("x" * 25), "w2", Role.WORKER, 3)
+    await shell.backend.commit([PutNode(third)])
+    connect = shell.backend.connect_node
+    create = (*CREATE, "--replicas=2")
+    with patch.object(shell.backend, "connect_node", partial(_unless, third.id, connect)):
+        refusal = await shell.run(*create, "nginx", code=1)
+        assert "exists on n1, w1, but a task on w2 would get an empty one" in refusal
+        assert f"`node.id!={third.id}`" in refusal
+        await shell.run(*create, f"--constraint=node.id!={third.id}", "nginx")
     assert bound_nodes(shell) == []
-    await shell.run("service", "rm", "app")
-    assert "exists" not in await shell.run(*CREATE, "--constraint=node.hostname==w1", "nginx")
+
+
+async def _unless(
+    silent: NodeId, connect: Callable[[NodeId], Awaitable[socket]], node: NodeId
+) -> socket:
+    if node == silent:
+        raise ConnectionRefusedError
+    return await connect(node)
+
+
+async def test_sharing_replicas_must_choose_a_copy(shell: Shell, target: VolumeStore) -> None:
+    for store in (target, shell.backend.volumes):
+        await store.create("filled", {}, {})
+    create = (*CREATE, "--replicas=2", "--label=hivewire.shared-volumes=true")
+    assert "not known which copy" in await shell.run(*create, "nginx", code=1)
+    assert "exists" not in await shell.run(*create, "--constraint=node.hostname==w1", "nginx")
+
+
+async def test_only_an_external_volume_is_not_created_while_a_node_is_down(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("filled", {}, {})
+    await shell.backend.commit([PutNode(replace(WORKER, state=NodeState.DOWN))])
+    # These are the labels that `docker stack deploy` sends.
+    in_stack = ("service", "create", "-d", f"--label={STACK_LABEL}=s")
+    external = (*in_stack, "--name=s_db", "--mount", MOUNT, "nginx")
+    assert "external volume filled: no response from w1" in await shell.run(*external, code=1)
+    own = f"src=s_new,dst=/data,volume-label={STACK_LABEL}=s"
+    await shell.run(*in_stack, "--name=s_new", "--mount", own, "nginx")
+    await shell.run("volume", "create", "--node", "n1", "filled")
+    await shell.run(*external)
+
+
+async def test_refusal_offers_no_copy_of_a_deleted_volume(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("unrelated", {}, {})
+    await shell.run("service", "rm", "db")
+    create = ("service", "create", "-d", "--name=db", "--mount=src=new,dst=/data", "nginx")
+    assert "volume export" in await shell.run(*create, code=1)
+    await shell.run("volume", "rm", "--offline", "data")
+    refusal = await shell.run(*create, code=1)
+    assert "db.1 is bound to data on node n1, where the volume is missing" in refusal
+    assert "volume export" not in refusal
+    await shell.run(*refusal.strip().splitlines()[-1].split()[1:])
+    await shell.run(*create)
+
+
+async def test_prune_keeps_an_empty_restored_volume(shell: Shell, target: VolumeStore) -> None:
+    (own,) = shell.backend.snapshot().nodes.keys() - {WORKER.id}
+    await target.create("unrelated", {}, {})
+    for name in ("filled", "unused"):
+        await shell.backend.volumes.create(name, {}, {})
+    await shell.backend.commit([PutVolumeBinding(VolumeBinding("filled", RESTORED, 1, own, "n1"))])
+    await shell.run("volume", "prune", "--all", "--force")
+    assert {it.name for it in await shell.backend.volumes.volumes()} == {"data", "filled"}
+    assert bound_nodes(shell) == ["n1"]
 
 
 async def test_all_copies_are_bound_for_a_single_replica(shell: Shell, target: VolumeStore) -> None:
