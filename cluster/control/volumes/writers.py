@@ -120,11 +120,26 @@ class Writers:
                 if node in found or _may_share(newcomer, other):
                     continue
                 is_sibling = other.service == newcomer.service
-                if any(it.node == node and (is_sibling or not it.is_superseded) for it in own):
+                is_successor = not is_sibling and self._returns_to(task, other, volume, node)
+                shares = (it for it in own if is_sibling or not (it.is_superseded or is_successor))
+                if any(it.node == node for it in shares):
                     continue
                 if volume in binds or not self._last_wrote_on(task, volume, node):
                     found[node] = self._describe(other, volume, node)
         return found
+
+    def _returns_to(self, task: Task, other: _Writer, volume: str, node: NodeId) -> bool:
+        """Return whether a task is the first of its replica on a copy that `other` has tasks on.
+
+        This tells that the replica was absent, even if no binding has recorded it: before level 4,
+        or before the next pass of `record_absences`.
+        """
+        if task.history or task.standby_for:
+            return False
+        started = (it for it in self._users(volume, node) if it.gateway_host)
+        replicas = {(_identity(it), it.slot) for it in started}
+        is_first = (_identity(task), task.slot) not in replicas
+        return is_first and (other.service, other.slot) in replicas
 
     def _bound_volumes(self, task: Task) -> list[str]:
         return written_volumes(task, service_settings(self._snapshot, task))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from msgspec import structs
 
 from cluster.control.standalone import containers
+from cluster.control.volumes.writers import Writers
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, ServiceId
@@ -217,6 +219,19 @@ def test_service_that_returns_waits_for_its_successor(world: World, absence: str
     assert run(world, f"{PG} image=v2")["pg.1"] == "a"
     assert run(world, f"{PG} replicas=0") == {"db.1": "a"}
     assert run(world, PG)["pg.1"] == waits_for("db.1")
+
+
+@pytest.mark.parametrize("absence", ["delete service db", f"{DB} replicas=0"])
+def test_service_waits_for_a_successor_that_no_binding_has_recorded(
+    world: World, absence: str
+) -> None:
+    assert run(world, DB, absence, PG) == {"pg.1": "a"}
+    unmarked = (replace(it, is_superseded=False) for it in bindings_of(world.snapshot, "data"))
+    world.apply([PutVolumeBinding(it) for it in unmarked])
+    with patch.object(Writers, "absences", return_value=()):
+        assert run(world, DB) == {"db.1": waits_for("pg.1"), "pg.1": "a"}
+    assert run(world, f"{PG} image=v2") == {"db.1": waits_for("pg.1"), "pg.1": "a"}
+    assert run(world, f"{PG} replicas=0") == {"db.1": "a"}
 
 
 def test_completed_task_leaves_the_volume_to_a_server(world: World) -> None:
