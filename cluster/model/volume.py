@@ -34,6 +34,7 @@ RESTORED = "(restored)"
 No service can have this name, so it counts as a removed one, whose successors follow its volume.
 """
 SUPERSEDED_BINDINGS = Since(4, "records of other writers of bound volumes")
+MOUNT_PATHS = Since(4, "records of the paths of bound volumes")
 CURRENT_COPIES = Since(3, "records of the current copies of volumes")
 LAST_IMAGES = Since(3, "records of the images that have used volumes")
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
@@ -83,6 +84,11 @@ class VolumeBinding:
     """Whether another has written to the volume while the replica was removed or scaled to 0.
 
     The replica then waits for that writer, like a new one. Its next task clears this.
+    """
+    mounted_at: Annotated[tuple[str, ...], MOUNT_PATHS] = ()
+    """The paths at which the replica's latest task mounts the volume.
+
+    They show whether a tmpfs takes the volume's place in a service that is created again.
     """
 
     @property

@@ -8,15 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from posixpath import normpath
 
 from cluster.control.slots import is_live, slots_of
 from cluster.model.ids import ServiceId
 from cluster.model.node import Node, node_name
 from cluster.model.task import Task, TaskState, default_hostname, is_standalone, slot_name
 from cluster.model.volume import (
+    MOUNT_PATHS,
     VolumeBinding,
+    expand_path,
     keeps_identity,
     mounts_of,
+    volume_name,
     written_volumes,
 )
 from cluster.state.changes import Change, PutVolumeBinding
@@ -60,7 +64,7 @@ def last_scheduled(tasks: Group) -> list[Task]:
 
 
 def record_images(snapshot: Snapshot, services: Iterable[ServiceId] | None = None) -> list[Change]:
-    """Return the changes that give each binding the image of its replica's latest task.
+    """Return the changes that give each binding the image and paths of its replica's latest task.
 
     Args:
         snapshot: The cluster state.
@@ -75,16 +79,19 @@ def record_images(snapshot: Snapshot, services: Iterable[ServiceId] | None = Non
 
 
 def _with_new_image(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding]:
-    """Yield the bindings of a task's replica that lack its image, with that image."""
+    """Yield the bindings of a task's replica that lack its image or paths, with these."""
     settings = service_settings(snapshot, task)
     is_kept = "@" in task.spec.image and keeps_identity(task, settings)
     image = task.spec.image if is_kept else ""
     for volume in written_volumes(task, settings):
         recorded = snapshot.volumes.get(volume, {}).get(slot_name(task))
-        if recorded is None or recorded.is_released or recorded.image == image:
+        if recorded is None or recorded.is_released:
             continue
-        if not locked_nodes(snapshot, volume):  # or it could undo a move that completes meanwhile
-            yield replace(recorded, image=image)
+        if locked_nodes(snapshot, volume):
+            continue  # writing a binding back could undo a move that completes meanwhile
+        current = replace(recorded, image=image, mounted_at=_paths_of(snapshot, task, volume))
+        if current != recorded:
+            yield current
 
 
 def unrecorded_bindings(snapshot: Snapshot, service: ServiceId) -> Iterator[VolumeBinding]:
@@ -120,7 +127,7 @@ def unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding
 
 
 def bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
-    """Return the bindings of a task on a node, with the hostname and image recorded so far."""
+    """Return the bindings of a task on a node, keeping a recorded hostname, image and paths."""
     # A derived job is short-lived, so it binds its volumes on behalf of its parent.
     service = task.service_settings.job_of or task.service_name
     targets = {name: target for target, name in task.data.volumes}
@@ -128,9 +135,18 @@ def bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBindi
     for volume in written_volumes(task, service_settings(snapshot, task)):
         binding = VolumeBinding(volume, service, task.slot, node.id, node_name(node))
         binding = replace(binding, target=targets.get(volume, ""))
+        binding = replace(binding, mounted_at=_paths_of(snapshot, task, volume))
         recorded = recorded_binding(snapshot, binding) or binding
-        bindings.append(replace(binding, hostname=recorded.hostname, image=recorded.image))
+        binding = replace(binding, hostname=recorded.hostname, image=recorded.image)
+        bindings.append(replace(binding, mounted_at=recorded.mounted_at))
     return bindings
+
+
+def _paths_of(snapshot: Snapshot, task: Task, volume: str) -> tuple[str, ...]:
+    if snapshot.level < MOUNT_PATHS.level:  # COMPAT(0.6): it drops the field.
+        return ()
+    mounts = (it for it in mounts_of(task) if volume_name(task, it) == volume)
+    return tuple(sorted(normpath(expand_path(task, it.target)) for it in mounts))
 
 
 def recorded_binding(snapshot: Snapshot, binding: VolumeBinding) -> VolumeBinding | None:

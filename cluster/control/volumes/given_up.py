@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from cluster.control.volumes.hidden_data import replica_mounts
+from cluster.control.volumes.hidden_data import has_tmpfs_at, replica_mounts
 from cluster.model.container import MountKind
 from cluster.model.service import Service, UpdateState
 from cluster.model.task import slot_name
@@ -43,10 +43,10 @@ def _is_given_up(binding: VolumeBinding, service: Service, snapshot: Snapshot) -
     spec = service.spec
     if spec.settings.node_bound is False:
         return True
-    if service.previous_spec is None:
-        return False
     if any(it.volume == binding.volume for it in replica_mounts(service, binding)):
         return False
+    if service.previous_spec is None:  # it was created again
+        return has_tmpfs_at(binding.mounted_at, service, binding)
     before = replica_mounts(replace(service, spec=service.previous_spec), binding)
     after = replica_mounts(service, binding)
     tmpfs = {it.target for it in after if it.mount.kind is MountKind.TMPFS}

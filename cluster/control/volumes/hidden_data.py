@@ -13,6 +13,7 @@ Source: `docs/decisions/0100-managers-keep-bound-volumes-mounted.md`.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from posixpath import normpath
@@ -113,9 +114,15 @@ def is_given_up(hidden: HiddenData, service: Service) -> bool:
         return True
     if hidden.cause is not Cause.UNMOUNTED:
         return False  # the replica keeps the volume, so a part of it may be hidden by mistake
-    mounts = replica_mounts(service, hidden.binding)
-    at_path = (it.mount for it in mounts if it.target == hidden.path)
-    return any(it.kind is MountKind.TMPFS for it in at_path)
+    paths = [hidden.path] if hidden.path else hidden.binding.mounted_at
+    return has_tmpfs_at(paths, service, hidden.binding)
+
+
+def has_tmpfs_at(paths: Collection[str], service: Service, binding: VolumeBinding) -> bool:
+    """Return whether there are paths, and a service gives a replica a tmpfs at each of them."""
+    mounts = replica_mounts(service, binding)
+    tmpfs = {it.target for it in mounts if it.mount.kind is MountKind.TMPFS}
+    return bool(paths) and tmpfs.issuperset(paths)
 
 
 def find_other_views(job: Service, snapshot: Snapshot) -> list[HiddenData]:

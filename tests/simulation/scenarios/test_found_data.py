@@ -148,6 +148,17 @@ def test_running_service_gives_up_its_image_volume_for_a_tmpfs(world: World) -> 
 
 
 @simulated
+def test_service_that_is_created_again_gives_up_its_volume_for_a_tmpfs(world: World) -> None:
+    db = Database(world, "--mount src=cache,dst=/data")
+    db.m1.hivewire("service rm db")
+    create = f"service create --detach --name db --mount type=tmpfs,dst=PATH {IMAGE_WITH_VOLUME}"
+    with pytest.raises(AssertionError, match="would start without its data"):
+        db.m1.hivewire(create.replace("PATH", "/other"))
+    db.m1.hivewire(create.replace("PATH", "/data"))
+    wait_until("it is released", lambda: not db.m1.get("/hivewire/volume-bindings").items())
+
+
+@simulated
 def test_data_is_adopted_when_the_label_is_removed(world: World) -> None:
     db = Database(world, "--label hivewire.node-bound=false")
     db.rows().write_text("cached")
