@@ -42,7 +42,7 @@ from cluster.stack.releases.history import History
 from cluster.stack.releases.recording import Record, check_history, check_variables, recording
 from cluster.stack.removal.volumes import record_external
 from cluster.stack.report import StackMessages, compose_errors
-from cluster.stack.storage.changed_copies import check_copies
+from cluster.stack.storage.changed_copies import check_copies, check_shipped
 from cluster.terminal.output import echo
 
 
@@ -89,6 +89,7 @@ def deploy_stack(client: Client, options: DeployOptions) -> None:
             _perform(plan, history, options)
         if not options.is_detached:
             wait_for_copies(daemon, stack.name, quiet=options.quiet)
+            check_shipped(daemon, stack.name, {str(it["Name"]) for it in stack.services})
         if not options.quiet:
             _print_summary(daemon, stack.name, record, options)
         plan.print_kept_images()

@@ -155,8 +155,20 @@ def _is_plain(path: str) -> bool:
 
 def _read_record(top: int) -> dict[str, str]:
     """Return the valid entries of the record. Without one, no file with content is replaced."""
-    with suppress(OSError, ValueError, RecursionError), _opened_file(top, RECORD) as file:
-        entries: object = json.loads(os.read(file, READ_BYTES_MAX))
+    with suppress(OSError), _opened_file(top, RECORD) as file:
+        return parse_record(os.read(file, READ_BYTES_MAX))
+    return {}
+
+
+def is_recorded(record: Mapping[str, str], path: str, data: bytes) -> bool:
+    """Return whether `data` is the content that was last shipped to a path."""
+    return record.get(path, "").partition(" ")[0] == _digest(data)
+
+
+def parse_record(content: bytes) -> dict[str, str]:
+    """Return the valid entries in the content of a record, which tasks control."""
+    with suppress(ValueError, RecursionError):
+        entries: object = json.loads(content)
         if isinstance(entries, dict):
             pairs = cast("dict[str, object]", entries).items()
             return {path: it for path, it in pairs if isinstance(it, str) and _is_plain(path)}

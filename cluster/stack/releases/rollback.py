@@ -24,6 +24,7 @@ from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.stack.images.resolver import NODE_TIMEOUT_S, login_header
 from cluster.stack.progress import wait_until_up
 from cluster.stack.releases.history import History
+from cluster.stack.storage.changed_copies import check_shipped
 from cluster.terminal.output import echo
 from cluster.terminal.spec_changes import SERVICE, change_lines
 
@@ -171,6 +172,8 @@ def roll_back(
         if release.number >= target.number:
             history.save(replace(release, is_rolled_back=release is not target), start)
     perform_reverts(history, accepted, detach=detach, quiet=quiet)
+    if not detach:
+        check_shipped(history.daemon, history.stack, {it.name for it in accepted})
     if not quiet:
         verb = "Submitted the rollback of" if detach else "Rolled back"
         commit = f" (commit {target.commit})" if target.commit else ""

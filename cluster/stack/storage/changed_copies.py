@@ -2,12 +2,16 @@
 
 The node would keep the service's version (`cluster.volumes.shipped_copies`), so the deployment
 would not have its effect. Only the user can say which version is right.
+
+A copy can be read only through a running task. Without one, and in a rollback, which must not be
+held up, the command fails afterward instead (`check_shipped`).
 """
 
 from __future__ import annotations
 
+import json
 import tarfile
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from posixpath import normpath
 from shlex import quote
@@ -20,11 +24,12 @@ from cluster.compose.fields import MOUNTS, SOURCE_LABEL
 from cluster.compose.stack import Stack
 from cluster.compose.tree import Problems
 from cluster.model.container import Mount, MountKind
-from cluster.model.secret_config import CONFIG_BYTES_MAX
+from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.shipped_directories import shipped_place
 from cluster.stack.images.resolver import NODE_TIMEOUT_S
 from cluster.stack.observations import Observations
 from cluster.stack.storage.shipping import config_data
+from cluster.volumes.shipped_copies import READ_BYTES_MAX, RECORD, is_recorded, parse_record
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,18 +58,72 @@ def check_copies(daemon: Client, stack: Stack, observed: Observations) -> None:
     for spec in map(JsonObject, stack.services):
         if service := observed.services.get(spec.text("Name")):
             changes += _changes(spec, service, observed.tasks, by_name)
-    copies = daemon.read_each(lambda change: _read_copy(daemon, change), changes)
     problems = Problems()
-    for change, copy in zip(changes, copies, strict=True):
-        if copy is not None and copy not in change.versions:
-            ours, theirs = quote(change.source), quote(f"{change.task.text('ID')}:{change.path}")
-            message = (
-                f"{change.service} has changed {change.path}, and {change.source} has changed too. "
-                f"To keep the service's version, run `hivewire cp {theirs} {ours}`. To replace it, "
-                f"run `hivewire cp {ours} {theirs}`. Then deploy again"
-            )
-            problems.add(stack.definitions["service"][change.service].problem(message))
+    for change in _conflicts(daemon, changes):
+        message = f"{_describe(change)}. Then deploy again"
+        problems.add(stack.definitions["service"][change.service].problem(message))
     problems.check()
+
+
+def check_shipped(daemon: Client, stack: str, names: Collection[str]) -> None:
+    """Check that the nodes have copied the shipped files of some converged services of a stack.
+
+    The volume's record tells a file that was never copied from one that was changed afterward.
+
+    Raises:
+        CliError: If a node has kept a service's version instead.
+    """
+    in_stack = {"filters": json.dumps({"label": [f"{STACK_LABEL}={stack}"]})}
+    missed: list[_Change] = []
+    for service in daemon.get("/services", in_stack).items():
+        if service.text("Spec.Name") in names:
+            missed += _unrecorded(daemon, service)
+    if conflicts := _conflicts(daemon, missed):
+        lines = (f"{_describe(it)}. Then restart it, if it has to reload" for it in conflicts)
+        raise CliError("\n  ".join(["the services run, but some files were not updated:", *lines]))
+
+
+def _unrecorded(daemon: Client, service: JsonObject) -> Iterator[_Change]:
+    """Yield the shipped files of a service of which a volume's record has another version."""
+    spec = service.at("Spec")
+    mounts = _mounts(spec)
+    places = {path: shipped_place(path, mounts) for path in _config_names(spec)}
+    if not any(places.values()):
+        return
+    of_service = {"filters": json.dumps({"service": [service.text("ID")]})}
+    tasks = _one_task_per_node(service, daemon.get("/tasks", of_service).items())
+    targets = {place[0].target for place in places.values() if place}
+    records = [
+        (task, target, parse_record(content))
+        for task in tasks
+        for target in sorted(targets)
+        if (content := _read_copy(daemon, task, f"{target}/{RECORD}")) is not None
+    ]
+    configs = daemon.get("/configs").items() if records else []
+    by_name = {it.text("Spec.Name"): it.at("Spec") for it in configs}
+    for path, name in _config_names(spec).items():
+        if (place := places[path]) is None or name not in by_name:
+            continue
+        data = config_data(by_name[name])
+        source = str(by_name[name].fields("Labels").get(SOURCE_LABEL, name))
+        for task, target, record in records:
+            if target == place[0].target and not is_recorded(record, place[1], data):
+                yield _Change(spec.text("Name"), task, path, source, (data, data))
+
+
+def _conflicts(daemon: Client, changes: Sequence[_Change]) -> list[_Change]:
+    copies = daemon.read_each(lambda it: _read_copy(daemon, it.task, it.path), changes)
+    pairs = zip(changes, copies, strict=True)
+    return [change for change, copy in pairs if copy is not None and copy not in change.versions]
+
+
+def _describe(change: _Change) -> str:
+    ours, theirs = quote(change.source), quote(f"{change.task.text('ID')}:{change.path}")
+    return (
+        f"{change.service} has changed {change.path}, and {change.source} has changed too. "
+        f"To keep the service's version, run `hivewire cp {theirs} {ours}`. To replace it, "
+        f"run `hivewire cp {ours} {theirs}`"
+    )
 
 
 def _changes(
@@ -109,18 +168,18 @@ def _one_task_per_node(service: JsonObject, tasks: Sequence[JsonObject]) -> Iter
     return {it.text("NodeID"): it for it in own if it.text("Status.State") == "running"}.values()
 
 
-def _read_copy(daemon: Client, change: _Change) -> bytes | None:
+def _read_copy(daemon: Client, task: JsonObject, path: str) -> bytes | None:
     """Return the start of a file in a task, or None if it has none or its node does not respond."""
-    container = segment(change.task.text("Status.ContainerStatus.ContainerID"))
+    container = segment(task.text("Status.ContainerStatus.ContainerID"))
     try:
         with (
             daemon.with_timeout(NODE_TIMEOUT_S).stream(
-                f"/containers/{container}/archive", {"path": change.path}
+                f"/containers/{container}/archive", {"path": path}
             ) as response,
             tarfile.open(fileobj=response, mode="r|") as archive,
         ):
             member = archive.next()
             file = archive.extractfile(member) if member and member.isfile() else None
-            return file.read(CONFIG_BYTES_MAX) if file else None
+            return file.read(READ_BYTES_MAX) if file else None
     except (CliError, OSError, tarfile.TarError):
         return None

@@ -149,6 +149,34 @@ services:
     laptop.remove("site")
 
 
+def test_conflict_fails_a_rollback_and_a_deployment_without_tasks(
+    laptop: Laptop, tmp_path: Path
+) -> None:
+    page = tmp_path / "data/page"
+    page.parent.mkdir()
+    service = "{image: nginx, volumes: ['./data:/d'], deploy: {replicas: %d}}"
+
+    def deploy(text: str, replicas: int = 1, status: int = 0) -> str:
+        page.write_text(text)
+        document = f"name: both\nservices: {{app: {service % replicas}}}"
+        (tmp_path / "compose.yaml").write_text(document)
+        return laptop.run(tmp_path, "stack", "deploy", status=status)
+
+    deploy("one")
+    deploy("two")
+    laptop.check("both_app", "echo rows > /d/page")
+    rollback = laptop.run(tmp_path, "stack", "rollback", "--yes", "both", status=1)
+    assert "both_app has changed /d/page" in rollback
+
+    deploy("one", replicas=0)
+    failure = deploy("three", status=1)
+    laptop.check("both_app", "grep rows /d/page")
+    laptop.run(tmp_path, *re.findall("replace it, run `hivewire (.*?)`", failure)[0].split())
+    deploy("three")
+    laptop.check("both_app", "grep three /d/page")
+    laptop.remove("both")
+
+
 def test_container_sees_its_files_and_variables_as_under_compose(
     laptop: Laptop, tmp_path: Path
 ) -> None:
