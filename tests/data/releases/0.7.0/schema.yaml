@@ -375,6 +375,7 @@ cluster.control.recovery.roster.Roster:
   access: [Access, false, null]
   bindings: [vartuple(VolumeBinding), false, null]
   index: [int, false, null]
+  level: [int, true, null]
   resumed_index: [int, false, null]
   unconfirmed: [vartuple(str), false, null]
 cluster.control.standalone.containers.ConnectContainer:
@@ -1552,6 +1553,7 @@ cluster.model.volume.VolumeBinding:
   image: [str, true, 3]
   is_released: [bool, true, 0]
   is_superseded: [bool, true, 4]
+  mounted_at: [vartuple(str), true, 4]
   node: [str, false, 0]
   node_name: [str, false, 0]
   restored_since: [vartuple(str), true, 3]
