@@ -38,7 +38,8 @@ def test_each_label_is_declared_once() -> None:
 
 @pytest.mark.parametrize("label", SETTINGS)
 def test_malformed_value_is_rejected_with_the_name_of_the_label(label: str) -> None:
-    with pytest.raises(InvalidArgumentError, match=rf"invalid label {label} '\[!': expected ."):
+    value = "" if label == "hivewire.ready" else r" '\[!'"  # a command may contain a password
+    with pytest.raises(InvalidArgumentError, match=f"invalid label {label}{value}: expected ."):
         read_settings({label: "[!"})
 
 
