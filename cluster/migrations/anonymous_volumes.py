@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.model.faults import RETAINED_VOLUMES
 from cluster.model.label_names import JOB_OF_LABEL, SCHEDULE_LABEL, STACK_LABEL
 from cluster.model.stack.image_volumes import (
     SERVICE_LABEL,
@@ -26,7 +25,7 @@ def needs_retention(saved_level: int) -> bool:
 
     The cluster's current level says nothing about that: it may have risen while the node was down.
     """
-    return 0 < saved_level < RETAINED_VOLUMES.level
+    return saved_level == 1  # the level of 0.4.0
 
 
 def volumes_to_retain(

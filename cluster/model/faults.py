@@ -18,7 +18,6 @@ from itertools import groupby, islice
 
 from cluster.model.protocol_level import Since
 
-RETAINED_VOLUMES = Since(2, "reports of anonymous volumes")
 RECURRENCE_S = 30.0
 """Time within which a reported fault that returns is reported again at once."""
 LASTING_S = 7.0
@@ -90,15 +89,7 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
-        if self is FaultKind.PORTS_DENIED:
-            return Since(4, "reports of denied ports")
-        if self in STORAGE_FAULTS or self is FaultKind.PATH_NOT_MOUNTED:
-            return Since(3, "reports of storage faults")
-        if self is FaultKind.FIREWALL_BLOCKS:
-            return Since(2, "reports of blocking firewalls")
-        if self is FaultKind.BACKUP_FAILED:
-            return Since(2, "reports of failed backups")
-        return RETAINED_VOLUMES if self is FaultKind.ANONYMOUS_VOLUME else None
+        return Since(4, "reports of denied ports") if self is FaultKind.PORTS_DENIED else None
 
 
 STORAGE_FAULTS = frozenset[str]({

@@ -12,7 +12,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, new_id
 from cluster.model.labels import READINESS, ServiceSettings
-from cluster.model.protocol_level import Since, without_newer_fields
+from cluster.model.protocol_level import Since
 from cluster.model.service import HOST_FIREWALLS, PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
 from cluster.model.syntax.text import printable
@@ -184,9 +184,7 @@ class Reason(StrEnum):
         """The protocol level that the managers need to understand this reason."""
         if self in (Reason.SECOND_WRITER, Reason.UNKNOWN_HEIR):
             return Since(4, "reports of contested volumes")
-        if self is Reason.STORAGE:
-            return Since(3, "reports of storage faults")
-        return Since(3, "reports of full disks") if self is Reason.DISK_FULL else None
+        return None
 
 
 SCHEDULER_REASONS = (
@@ -242,13 +240,6 @@ class TaskStatus:
     """A summary of that command's output, if it has failed. This is normal for a standby."""
     data: Annotated[TaskData, FOUND_DATA] = NO_DATA
     """The storage that the task's node has found. Decisions follow `Task.data`, not this."""
-
-
-def status_for_level(status: TaskStatus, level: int) -> TaskStatus:
-    """Return a status without the parts that need a higher protocol level than `level`."""
-    status = without_newer_fields(status, level)
-    since = status.reason.since
-    return replace(status, reason=Reason.NONE) if since and since.level > level else status
 
 
 @dataclass(frozen=True, slots=True)

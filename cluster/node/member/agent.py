@@ -45,7 +45,8 @@ from cluster.model.errors import UnavailableError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import Condition, NodeDescription, go_architecture
-from cluster.model.task import Task, status_for_level
+from cluster.model.protocol_level import without_newer_fields
+from cluster.model.task import Task
 from cluster.node.member.addresses import gossip_host
 from cluster.node.member.conditions import ConditionMonitor, ConditionStats
 from cluster.node.member.description import Describer
@@ -225,7 +226,7 @@ class Agent:
             apply_names=self._apply_names,
             apply_routes=self._proxy.apply,
             report=lambda task, status: self.client.report(
-                {task: status_for_level(status, self.info.level)}
+                {task: without_newer_fields(status, self.info.level)}
             ),
             wait_until_committed=self.client.wait_until_committed,
             state_directory=state_directory,

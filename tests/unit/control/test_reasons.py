@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from cluster.control.problem_rules.observations import Observations
 from cluster.control.problems import find_problems
 from cluster.model.problems import REMEDIES, task_remedy
-from cluster.model.protocol_level import check_features
 from cluster.model.task import (
     OUT_OF_MEMORY,
     SCHEDULER_REASONS,
@@ -21,7 +20,6 @@ from cluster.model.task import (
     TaskStatus,
     is_out_of_memory,
     sanitized_status,
-    status_for_level,
 )
 from cluster.state.apply import apply
 from cluster.state.changes import ReportStatus
@@ -99,11 +97,3 @@ def test_removal_of_a_node_replaces_the_reason_together_with_the_error() -> None
     world.handle("remove a")
     status = world.snapshot.tasks[task.id].status
     assert (status.error, status.reason) == ("the node was removed", Reason.NONE)
-
-
-@pytest.mark.parametrize("reason", [Reason.DISK_FULL, Reason.STORAGE])
-def test_disk_error_is_reported_without_its_reason_during_an_upgrade(reason: Reason) -> None:
-    status = TaskStatus(TaskState.REJECTED, error="no space left", reason=reason)
-    check_features(status_for_level(status, 2), 2)
-    assert status_for_level(status, 2).error == status.error
-    assert status_for_level(status, 3) == status

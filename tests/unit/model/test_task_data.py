@@ -8,7 +8,8 @@ from random import Random
 import msgspec
 import pytest
 
-from cluster.model.task import TaskStatus, sanitized_status, status_for_level
+from cluster.model.protocol_level import without_newer_fields
+from cluster.model.task import TaskStatus, sanitized_status
 from cluster.model.task_data import FOUND_DATA, NO_DATA, PATH_BYTES_MAX, TaskData, sanitized
 
 NAME = "a" * 64
@@ -27,8 +28,8 @@ def test_status_drops_a_volume_with_an_invalid_target(target: str) -> None:
 
 def test_status_has_no_data_until_the_upgrade_is_finished() -> None:
     status = TaskStatus(data=VALID)
-    assert status_for_level(status, FOUND_DATA.level - 1).data == NO_DATA
-    assert status_for_level(status, FOUND_DATA.level) == status
+    assert without_newer_fields(status, FOUND_DATA.level - 1).data == NO_DATA
+    assert without_newer_fields(status, FOUND_DATA.level) == status
 
 
 @pytest.mark.parametrize("seed", range(5))

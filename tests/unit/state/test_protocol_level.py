@@ -14,6 +14,7 @@ from cluster.consensus.members import CommandEntry
 from cluster.consensus.sessions import Sessions
 from cluster.model import protocol_level
 from cluster.model.errors import FailedPreconditionError
+from cluster.model.faults import Fault, FaultBoard, FaultKind
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.node import Node, NodeDescription, NodeSpec, NodeState, Role
 from cluster.model.protocol_level import Since, check_features, without_newer_fields
@@ -153,3 +154,11 @@ def test_manager_refuses_a_snapshot_above_its_level() -> None:
 
 def test_level_rises_before_the_cluster_object_exists() -> None:
     assert after(joined(1, 2), described(1, 3)).level == 3
+
+
+def test_node_reports_no_fault_that_an_older_manager_would_reject() -> None:
+    known, new = Fault(FaultKind.BACKUP_FAILED), Fault(FaultKind.PORTS_DENIED)
+    board = FaultBoard()
+    board.set("test", [known, new])
+    assert board.reportable(3) == (known,)
+    assert board.reportable(4) == (known, new)

@@ -86,8 +86,7 @@ def test_retained_volume_outlives_its_task_and_is_reported(tmp_path: Path) -> No
     assert not any(ANONYMOUS in it.labels for it in catalog.volumes())
     board = FaultBoard()
     board.set("volumes", catalog.retained())
-    assert f"s_db:{names['latest']}" in {it.subject for it in board.reportable(2)}
-    assert not board.reportable(1)
+    assert f"s_db:{names['latest']}" in {it.subject for it in board.current()}
     catalog.create("", {}, {})
     catalog.create("named", {SERVICE_LABEL: "s_db"}, {})
     assert len(catalog.retained()) == 2

@@ -138,7 +138,6 @@ async def test_failing_backup_is_a_problem_until_one_is_written(tmp_path: Path) 
         )
         await asyncio.sleep(1)
         assert kinds() == ["backup-failed"]
-        assert board.reportable(level=1) == ()  # a manager of 0.4.0 would close the session
         plan.directory.unlink()
         plan.directory.mkdir()
         await asyncio.sleep(RETRY_S)
