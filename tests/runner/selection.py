@@ -39,6 +39,12 @@ TABLE = {
     "cluster/terminal": _CLIENT_TESTS,
     "cluster/ca": (f"{_UNIT}/dispatch",),
     "cluster/consensus": (f"{_PROTOCOLS}/test_raft_*",),
+    "cluster/migrations": (
+        f"{_UNIT}/formats",
+        f"{_UNIT}/node/manager/test_migration.py",
+        f"{_UNIT}/state",
+        f"{_UNIT}/volumes/test_image_volumes.py",
+    ),
     "cluster/model": (f"{_UNIT}/control", f"{_UNIT}/formats", f"{_UNIT}/test_service_fields.py"),
     "cluster/state": (f"{_UNIT}/control", f"{_UNIT}/store"),
     "dataplane/floating": ("tests/netns/test_floating.py", f"{_PROTOCOLS}/test_floating.py"),
@@ -55,7 +61,10 @@ TABLE = {
     "docs/reference": (f"{_UNIT}/test_reference.py",),
     "docs/reference/formats.md": (_VERSION_TESTS,),
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
-    "docs/reference/benchmarks.md": (f"{_UNIT}/test_benchmark_results.py",),
+    "docs/reference/benchmarks.md": (
+        f"{_UNIT}/cli/commands/test_swarm_encryption.py",
+        f"{_UNIT}/test_benchmark_results.py",
+    ),
     "bench": (f"{_UNIT}/test_benchmark_results.py",),
     "tests/mutations": (
         f"{_UNIT}/test_mutants.py",

@@ -155,9 +155,11 @@ class Writers:
             service = self._services.get(binding.service)
             if service is None:
                 continue
-            # Even a replica that is scaled away has data of its own, unlike a global predecessor.
+            # Even a replica that is scaled away has data of its own, unlike a predecessor that had
+            # another mode.
             is_sibling = binding.service == newcomer.service
-            if binding.slot if is_sibling else self._is_established(binding):
+            is_replica = bool(binding.slot) and not service.spec.mode.is_global
+            if is_replica if is_sibling else self._is_established(binding):
                 tasks.append((_replica_of(service, binding), binding.node))
         for task, node in tasks:
             if mount := _writable_mounts(task).get(volume):

@@ -302,3 +302,14 @@ def test_any_writer_outdates_a_copy(world: World, writer: str) -> None:
     else:
         run(world, f"{PG} {writer}")
     assert not world.snapshot.volumes["data"]["db.1"].restored_since
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "replica"),
+    [("replicated", "global", "db.a"), ("global", "replicated", "db.1")],
+)
+def test_service_does_not_wait_for_its_former_self_of_another_mode(
+    world: World, before: str, after: str, replica: str
+) -> None:
+    run(world, f"{DB} mode={before}", "run", "delete service db", "run")
+    assert run(world, f"{DB} mode={after}", "run") == {replica: "a"}
