@@ -15,11 +15,12 @@ from collections.abc import Callable, Collection, Sequence
 from random import Random
 
 from cluster.control import moves, orchestrator, outages, reaper
+from cluster.control.bindings import recording, writers
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.scheduler import assign
 from cluster.control.standalone import containers as standalone
-from cluster.control.volumes import bindings, given_up, reports, writers
+from cluster.control.volumes import given_up, reports
 from cluster.control.volumes import moves as volume_moves
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import ServiceId
@@ -64,14 +65,14 @@ def decide_all(
         lambda state: reaper.end_unassigned_tasks(state, now),
         lambda state: standalone.enforce_constraints(state, now),
         lambda state: reports.review(state, now, rng, services),
-        lambda state: bindings.adopt(state, services),
+        lambda state: recording.adopt(state, services),
         lambda state: volume_moves.stop_users(state, now, rng),
         lambda state: moves.keep_placed(state, services),
         # Create the missing tasks, give them addresses, and choose their nodes.
         lambda state: orchestrator.decide(state, now, rng, services),
         lambda state: allocator.decide(state, now, services, index, barrier),
         lambda state: assign.decide(state, now, barrier),
-        lambda state: bindings.record_images(state, services),
+        lambda state: recording.record_images(state, services),
         writers.record_absences,
         given_up.release_given_up,
         # Record an outage while the task that served last still exists.

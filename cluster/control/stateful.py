@@ -21,15 +21,15 @@ from functools import cached_property
 from itertools import chain
 
 from cluster.control.at_most_one import Overlaps, Placed
-from cluster.control.constraints import meets
-from cluster.control.volumes.bindings import (
+from cluster.control.bindings.heirs import Inheritance, find_inheritance, orphans_of
+from cluster.control.bindings.recording import (
     bindings_for,
     last_scheduled,
     recorded_binding,
     unrecorded_bindings,
 )
-from cluster.control.volumes.heirs import Inheritance, find_inheritance, orphans_of
-from cluster.control.volumes.writers import SHARING_ADVICE, Writers, program_of
+from cluster.control.bindings.writers import SHARING_ADVICE, Writers, program_of
+from cluster.control.constraints import meets
 from cluster.model.container import Mount, MountKind
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import NODE_BOUND_LABEL, VOLUMES_MISSING_LABEL, ServiceSettings

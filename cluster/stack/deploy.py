@@ -129,7 +129,7 @@ def _decide_and_try(
     while True:
         decision = decide(inputs, observed, frozen)
         messages.print_new(decision.stack)
-        check_copies(daemon, decision.stack, observed)
+        check_copies(daemon, decision.stack, observed.services, observed.tasks, observed.configs)
         plan = try_decision(daemon, decision, observed, inputs.options)
         if frozen.isdisjoint(plan.restarted):
             return plan

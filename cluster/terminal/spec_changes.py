@@ -48,7 +48,7 @@ def _lines(place: Place, difference: Difference) -> Iterator[str]:
     old, new = difference.old, difference.new
     name = ".".join(difference.path).removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
     place = (*place, *(key for key in difference.path if not isinstance(key, Heading)))
-    is_list = isinstance(old, list | None) and isinstance(new, list | None)
+    is_list = all(it is None or as_list(it) is not None for it in (old, new))
     old_items, new_items = as_list(old) or [], as_list(new) or []
     if name == "Env" and is_list:
         yield from _variable_lines(old_items, new_items)

@@ -11,7 +11,12 @@ from tests.runner.selection import Selection
 from tests.suites import RELEASE_SUITES, SEARCH_SUITES, SUBJECT_SUITES
 
 REQUIRED_SUITES = {
-    "test-applications": ("cluster/control/volumes", "cluster/volumes", "docs/guides/attach.md"),
+    "test-applications": (
+        "cluster/control/bindings",
+        "cluster/control/volumes",
+        "cluster/volumes",
+        "docs/guides/attach.md",
+    ),
     "test-arm64": ("cluster/linux", "dataplane/libseccomp.py", "dataplane/sidecar/privileges.py"),
     "test-browser": ("cluster/api/dashboard",),
     "test-compose-comparison": ("cluster/compose",),

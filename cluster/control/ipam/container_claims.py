@@ -16,10 +16,10 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from itertools import chain
 from zlib import crc32
 
+from cluster.control.bindings.writers import check_container
 from cluster.control.ipam.address_usage import UsageIndex
 from cluster.control.ipam.addresses import address_to_int, allocatable, capacity, reserved_addresses
 from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
-from cluster.control.volumes.writers import check_container
 from cluster.model.errors import ConflictError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.network import Network
 from cluster.model.node import SCTP_NEEDS, Role

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+from cluster.control.bindings.replica_data import ReplicaData, as_known_on
 from cluster.control.moves import rebalance_target
 from cluster.control.scheduler.candidates import Candidate, Candidates
 from cluster.control.scheduler.filters import Filters
 from cluster.control.scheduler.ranking import NodeRanking, Rank, eligible_nodes
 from cluster.control.slot_history import avoided_nodes, preferred_nodes
 from cluster.control.stateful import Restriction, StatefulPlacement
-from cluster.control.volumes.replica_data import ReplicaData, as_known_on
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.service import PortSpec

@@ -1,1 +1,1 @@
-"""Records volume bindings, and decides when a volume may be moved, restored or deleted (pure)."""
+"""Decides when a volume is bound, given up, moved, restored or deleted (pure)."""

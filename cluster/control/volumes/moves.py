@@ -10,11 +10,11 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from random import Random
 
+from cluster.control.bindings.replica_data import ReplicaData
 from cluster.control.clock import DeadlineClock
 from cluster.control.scheduler.dry_run import first_misfit
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, slot_key, slots_of, stop
-from cluster.control.volumes.replica_data import ReplicaData
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import Task, TaskState, is_standalone, slot_name

@@ -18,11 +18,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from random import Random
 
+from cluster.control.bindings.recording import unrecorded_by_task
+from cluster.control.bindings.replica_data import ReplicaData
 from cluster.control.clock import DeadlineClock
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import Slot, is_discarded, is_live, slots_of, stop
-from cluster.control.volumes.bindings import unrecorded_by_task
-from cluster.control.volumes.replica_data import ReplicaData
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.service import Service
 from cluster.model.task import Task, TaskState, has_process, slot_name

@@ -27,7 +27,6 @@ from cluster.model.container import Mount, MountKind
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.shipped_directories import shipped_place
 from cluster.stack.images.resolver import NODE_TIMEOUT_S
-from cluster.stack.observations import Observations
 from cluster.stack.storage.shipping import config_data
 from cluster.volumes.shipped_copies import READ_BYTES_MAX, RECORD, is_recorded, parse_record
 
@@ -46,18 +45,26 @@ class _Change:
     """The deployed and the new content. The former is empty for a new file."""
 
 
-def check_copies(daemon: Client, stack: Stack, observed: Observations) -> None:
+def check_copies(
+    daemon: Client,
+    stack: Stack,
+    services: Mapping[str, JsonObject],
+    tasks: Sequence[JsonObject],
+    stored_configs: Sequence[JsonObject],
+) -> None:
     """Read the copy of each shipped file that a deployment changes.
+
+    The last three arguments are the stack's deployed objects, and its services are by name.
 
     Raises:
         ComposeError: If a copy has neither the deployed nor the new content.
     """
-    configs = [*(it.at("Spec") for it in observed.configs), *map(JsonObject, stack.configs)]
+    configs = [*(it.at("Spec") for it in stored_configs), *map(JsonObject, stack.configs)]
     by_name = {it.text("Name"): it for it in configs}
     changes: list[_Change] = []
     for spec in map(JsonObject, stack.services):
-        if service := observed.services.get(spec.text("Name")):
-            changes += _changes(spec, service, observed.tasks, by_name)
+        if service := services.get(spec.text("Name")):
+            changes += _changes(spec, service, tasks, by_name)
     problems = Problems()
     for change in _conflicts(daemon, changes):
         message = f"{_describe(change)}. Then deploy again"

@@ -53,7 +53,7 @@ def without_kept_hostnames(world: World, command: str) -> dict[str, str]:
     """Return `hostnames`, and leave the state as release 0.5 has stored it."""
     with (
         patch("cluster.control.stateful.keeps_hostname", return_value=False),
-        patch("cluster.control.volumes.bindings.keeps_hostname", return_value=False),
+        patch("cluster.control.bindings.recording.keeps_hostname", return_value=False),
     ):
         found = hostnames(world, command)
     assert not any(it.hostname for it in all_bindings(world.snapshot))

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 from msgspec import structs
 
+from cluster.control.bindings.writers import Writers
 from cluster.control.standalone import containers
-from cluster.control.volumes.writers import Writers
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId, ServiceId

@@ -1,0 +1,1 @@
+"""Records volume bindings, and decides who may write to or inherit a bound volume (pure)."""
