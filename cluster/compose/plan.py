@@ -83,7 +83,7 @@ def without_empty_values(value: object, key: str = "") -> object:
 def _differences(old: object, new: object, path: tuple[str, ...]) -> Iterator[Difference]:
     if old == new or ".".join(path) in _HIDDEN:
         return
-    if isinstance(old, dict | None) and isinstance(new, dict | None):
+    if all(isinstance(it, dict | None) for it in (old, new)):
         before, after = cast("Json", old or {}), cast("Json", new or {})
         for key in sorted({*before, *after}):
             yield from _differences(before.get(key), after.get(key), (*path, key))

@@ -121,9 +121,10 @@ def test_data_roots_open_while_nodes_are_down(cluster: LocalCluster, samples: Pa
     wait_for_new_task(m1, "shop_web", "m1")
     wait_until("the level has risen", lambda: level(m1) >= PREVIOUS_LEVEL)
 
-    start_on_samples(samples, m3, w1)
+    start_on_samples(samples, w1)
     for service in ("shop_db", "shop_cache"):
         wait_for_new_task(m1, service, "w1")
+    start_on_samples(samples, m3)  # any earlier, and the cache's new task might adopt its volume
     wait_until("all nodes have this level", lambda: {level(it) for it in cluster.nodes} == {LEVEL})
     assert (data_directory(w1.data_root, VOLUME) / "rows").read_text() == ROWS
     if samples.name == OLDEST_RELEASE:  # w1 migrates although it has missed the cluster's migration
