@@ -24,6 +24,7 @@ from cluster.control.at_most_one import Overlaps, Placed
 from cluster.control.bindings.heirs import Inheritance, find_inheritance, orphans_of
 from cluster.control.bindings.recording import (
     bindings_for,
+    bound_slot,
     last_scheduled,
     recorded_binding,
     unrecorded_bindings,
@@ -360,8 +361,9 @@ class StatefulPlacement:
         """
         self._adopt(task.service)
         parent = task.service_settings.job_of  # a derived job uses the volumes of its parent
-        owner = f"{parent}.{task.slot}" if parent else slot_name(task)
-        own = self._bindings(volume_name(task, mount)).get(owner)
+        volume = volume_name(task, mount)
+        slot = bound_slot(self._snapshot, task, volume)
+        own = self._bindings(volume).get(f"{parent}.{slot}" if parent else slot_name(task))
         if own is not None and not own.is_released:
             return [own]
         settings = service_settings(self._snapshot, task)

@@ -126,6 +126,18 @@ def unrecorded_by_task(snapshot: Snapshot, task: Task) -> Iterator[VolumeBinding
             yield replace(recorded, hostname=hostname)
 
 
+def bound_slot(snapshot: Snapshot, task: Task, volume: str) -> int:
+    """Return the slot on whose behalf a task uses a volume.
+
+    A derived job stands in for its parent's first replica, which a scale-down may have left in a
+    higher slot than 1.
+    """
+    parent = task.service_settings.job_of
+    bindings = snapshot.volumes.get(volume, {}).values() if parent else ()
+    slots = {it.slot for it in bindings if it.service == parent and it.slot}
+    return task.slot if task.slot in slots else min(slots, default=task.slot)
+
+
 def bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBinding]:
     """Return the bindings of a task on a node, keeping a recorded hostname, image and paths."""
     # A derived job is short-lived, so it binds its volumes on behalf of its parent.
@@ -133,7 +145,8 @@ def bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBindi
     targets = {name: target for target, name in task.data.volumes}
     bindings: list[VolumeBinding] = []
     for volume in written_volumes(task, service_settings(snapshot, task)):
-        binding = VolumeBinding(volume, service, task.slot, node.id, node_name(node))
+        slot = bound_slot(snapshot, task, volume)
+        binding = VolumeBinding(volume, service, slot, node.id, node_name(node))
         binding = replace(binding, target=targets.get(volume, ""))
         binding = replace(binding, mounted_at=_paths_of(snapshot, task, volume))
         recorded = recorded_binding(snapshot, binding) or binding

@@ -25,6 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+from cluster.control.bindings.recording import bound_slot
 from cluster.control.slots import has_completed, should_run
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
@@ -113,7 +114,7 @@ class Writers:
             by_owner = {**self._snapshot.volumes.get(volume, {}), **added.get(volume, {})}
             bindings = [it for it in by_owner.values() if not it.is_released]
             newcomer = self._writer(task, mount)
-            own = [it for it in bindings if _belongs_to(task, it)]
+            own = [it for it in bindings if self._belongs_to(task, it)]
             for other, node in self._holders(volume, bindings, newcomer):
                 if volume not in binds and all(it.node != node for it in bindings):
                     continue  # no replica keeps its data there
@@ -140,6 +141,10 @@ class Writers:
         replicas = {(_identity(it), it.slot) for it in started}
         is_first = (_identity(task), task.slot) not in replicas
         return is_first and (other.service, other.slot) in replicas
+
+    def _belongs_to(self, task: Task, binding: VolumeBinding) -> bool:
+        slot = bound_slot(self._snapshot, task, binding.volume)
+        return (_identity(task), slot) == (binding.service, binding.slot)
 
     def _bound_volumes(self, task: Task) -> list[str]:
         return written_volumes(task, service_settings(self._snapshot, task))
@@ -174,7 +179,7 @@ class Writers:
     def _is_absent(self, binding: VolumeBinding) -> bool:
         """Return whether a replica is removed, scaled away or completed, and has stopped."""
         users = self._users(binding.volume, binding.node)
-        if any(_belongs_to(it, binding) and may_be_running(it) for it in users):
+        if any(self._belongs_to(it, binding) and may_be_running(it) for it in users):
             return False
         service = self._services.get(binding.service)
         if service is None or has_completed(self._snapshot, service):
@@ -202,7 +207,7 @@ class Writers:
         name = f"{_identity(task)}.{task.slot}" if task.slot else f"service {task.service_name}"
         return _Writer(
             service=_identity(task),
-            slot=task.slot,
+            slot=bound_slot(self._snapshot, task, volume_name(task, mount)),
             name=f"container {task.service_name}" if is_container else name,
             stack=stack,
             program=_program(task.spec),
@@ -227,7 +232,7 @@ class Writers:
             others = [
                 task
                 for task in self._users(binding.volume, binding.node)
-                if _is_meant_to_write(task) and not _belongs_to(task, binding)
+                if _is_meant_to_write(task) and not self._belongs_to(task, binding)
             ]
             if not others or locked_nodes(self._snapshot, binding.volume):
                 continue  # writing a binding back could undo a move that completes meanwhile
@@ -316,10 +321,6 @@ def _is_meant_to_write(task: Task) -> bool:
 
 def _identity(task: Task) -> str:
     return "" if is_standalone(task) else task.service_settings.job_of or task.service_name
-
-
-def _belongs_to(task: Task, binding: VolumeBinding) -> bool:
-    return (_identity(task), task.slot) == (binding.service, binding.slot)
 
 
 def program_of(image: str) -> str:

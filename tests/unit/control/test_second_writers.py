@@ -313,3 +313,15 @@ def test_service_does_not_wait_for_its_former_self_of_another_mode(
 ) -> None:
     run(world, f"{DB} mode={before}", "run", "delete service db", "run")
     assert run(world, f"{DB} mode={after}", "run") == {replica: "a"}
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_derived_job_stands_in_for_a_first_replica_in_a_higher_slot(
+    world: World, replicas: int
+) -> None:
+    gap = ("service db replicas=2", "report db.1#1 failed", "service db")
+    assert run(world, *gap, "service db volumes=data") == {"db.2": "a"}
+    run(world, f"service db volumes=data replicas={replicas}")
+    job = "service job volumes=data mode=replicated-job label.hivewire.job-of=db"
+    assert run(world, job)["job.1"] == "a"
+    assert set(world.snapshot.volumes["data"]) == {"db.2"}
