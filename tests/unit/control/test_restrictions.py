@@ -7,17 +7,26 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from cluster.control.stateful import Restriction, StatefulPlacement, is_misplaced_reader
-from cluster.model.ids import NodeId
+from cluster.control.at_most_one import is_slot_in_use
+from cluster.control.stateful import (
+    Restriction,
+    StatefulPlacement,
+    is_misplaced_reader,
+    volume_nodes,
+)
+from cluster.model.ids import NodeId, TaskId
 from cluster.model.label_names import JOB_OF_LABEL
+from cluster.model.labels import NEAR_VOLUMES_LABEL
 from cluster.model.service import Placement, Service, ServiceMode
-from cluster.model.task import Reason, Task
+from cluster.model.task import Reason, Task, TaskState
 from cluster.model.task_data import TaskData
 from cluster.model.volume import VolumeBinding
 from tests.unit.control.snapshots import (
     DATA,
+    MOVE,
     SHARED,
     SRV,
+    UNBOUND,
     A,
     B,
     C,
@@ -199,3 +208,90 @@ def test_unknown_heir_is_told_the_last_user_of_each_copy() -> None:
     assert "of old.2 on node host-a, old.3 on node host-b," in replicas.explanation
     agents = restriction(pending(DB), DB, binding_of("old", 0, A), binding_of("old", 0, B))
     assert "of old on node host-a, old on node host-b," in agents.explanation
+
+
+def test_replica_that_follows_a_volume_to_a_removed_node_is_told_to_restore_it() -> None:
+    found = restriction(pending(PG), PG, DB, binding_of("db", node=NodeId("x")))
+    assert (found.reason, "which was removed" in found.explanation) == (Reason.VOLUME, True)
+
+
+def test_replica_is_told_that_the_node_of_its_volume_is_shutting_down() -> None:
+    snapshot = snapshot_of(DB, pending(DB), binding_of("db"))
+    node = snapshot.nodes[A]
+    leaving = replace(node, description=replace(node.description, is_shutting_down=True))
+    found = StatefulPlacement(replace(snapshot, nodes={A: leaving})).restriction(pending(DB))
+    assert found
+    assert found.explanation.endswith("which is shutting down")
+
+
+def test_copy_of_an_unfinished_restore_is_not_offered_for_removal() -> None:
+    assert "repeat the restore" in restriction(pending(DB), DB, stale_on=C).explanation
+
+
+def test_first_user_of_a_volume_waits_for_its_move() -> None:
+    assert allowed(DB, MOVE) == ""
+
+
+def test_global_task_does_not_follow_the_copy_of_a_removed_service_to_another_node() -> None:
+    task = replace(pending(AGENT, 0), node=B)
+    assert restriction(task, AGENT, binding_of("old")) == ANYWHERE
+
+
+def test_task_that_only_waits_for_its_predecessor_blames_no_volume() -> None:
+    alone = service_of("db", labels={"hivewire.at-most-one": "true"})
+    found = restriction(pending(alone), alone, task_of(alone))
+    assert (found.nodes, found.reason) == (set(), Reason.NONE)
+
+
+def test_standby_starts_if_its_predecessor_is_gone() -> None:
+    standby = replace(pending(DB), standby_for=TaskId("gone"))
+    assert restriction(standby, DB, binding_of("db")).nodes == {A}
+
+
+@pytest.mark.parametrize("state", [TaskState.RUNNING, TaskState.SHUTDOWN])
+def test_prepared_standby_waits_only_until_its_predecessor_has_ended(state: TaskState) -> None:
+    old = task_of(DB, state=state)
+    standby = replace(task_of(DB, state=TaskState.READY), standby_for=old.id)
+    assert is_slot_in_use(snapshot_of(DB, old, standby), standby) is (state is TaskState.RUNNING)
+
+
+def test_task_of_a_removed_service_does_not_wait_for_an_unrelated_one() -> None:
+    assert restriction(pending(DB), task_of(service_of("web"))) == ANYWHERE
+
+
+def test_derived_job_runs_on_the_node_of_the_first_replica() -> None:
+    job = service_of("job", READ_ONLY, mode=JOB, labels={JOB_OF_LABEL: "db"})
+    assert allowed(job, PAIR, binding_of("db", 1, B), binding_of("db", 2, A)) == "b"
+
+
+def test_only_a_single_replica_follows_another_service_and_only_to_its_current_copy() -> None:
+    pg = (service_of("pg", DATA, labels=SHARED), binding_of("pg", 1, B), binding_of("pg", 2, A))
+    assert allowed(DB, *pg) == "b"
+    assert allowed(PAIR, *pg) == "abc"
+
+
+def test_replica_has_data_only_on_its_own_node_unless_its_service_follows_volumes() -> None:
+    backup = service_of("backup", READ_ONLY)
+    snapshot = snapshot_of(PAIR, backup, binding_of("db", 1, A), binding_of("db", 2, B))
+    assert volume_nodes(snapshot, pending(PAIR, 2)) == {B}
+    assert volume_nodes(snapshot, pending(backup)) == {A, B}
+
+
+def test_new_volume_prefers_the_node_of_a_near_volume_if_that_narrows_the_choice() -> None:
+    db = service_of("db", DATA, labels={NEAR_VOLUMES_LABEL: "logs"})
+
+    def preference(*nodes: NodeId) -> Restriction | None:
+        logs = (binding_of("agent", 0, node, "logs") for node in nodes)
+        return StatefulPlacement(snapshot_of(db, *logs)).preference(pending(db), None)
+
+    assert preference(B) == Restriction(frozenset({B}), "")
+    assert preference() is preference(A, B, C) is None
+
+
+def test_unbound_writer_of_the_same_pass_repels_a_replica_instead_of_attracting_it() -> None:
+    cache = service_of("cache", DATA, labels=UNBOUND)
+    snapshot = snapshot_of(DB, pending(DB), cache)
+    placement = StatefulPlacement(snapshot)
+    placement.assign(pending(cache), snapshot.nodes[A])
+    assert placement.preference(pending(DB), None) is None
+    assert (placement.restriction(pending(DB)) or ANYWHERE).nodes == {B, C}
