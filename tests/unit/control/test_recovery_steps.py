@@ -213,6 +213,10 @@ def test_roster_of_the_recovered_cluster_is_not_taken_for_one_of_the_lost_cluste
     assert bindings_in(reviewed(state, own)) == [ON_B]
 
 
+def test_newer_roster_confirms_the_users_that_it_does_not_revoke() -> None:
+    assert not record_of(reviewed(recovered(saved()), lost(users=(BOB,)))).unconfirmed
+
+
 def test_roster_does_not_confirm_whom_an_earlier_restore_had_suspended() -> None:
     earlier = Recovery(A, 50, 40, is_restore=True, unconfirmed=(ANN.fingerprint.hex(),))
     sender = replace(lost(), cluster=replace(CLUSTER, recovery=earlier))

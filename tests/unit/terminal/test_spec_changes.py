@@ -57,6 +57,11 @@ def test_list_shows_only_the_items_that_differ(old: object, new: object, expecte
     assert change_lines(SERVICE, task(Mounts=old), task(Mounts=new)) == (f"Mounts: {expected}",)
 
 
+def test_field_of_a_private_object_is_only_named() -> None:
+    old, new = (task(Future={"Token": it}) for it in ("CANARY1", "CANARY2"))
+    assert change_lines(SERVICE, old, new) == ("Future.Token: changed",)
+
+
 def test_item_that_differs_in_a_private_field_is_one_line_without_it() -> None:
     old, new = (task(Mounts=[with_password(it)]) for it in ("CANARY1", "CANARY2"))
     (line,) = change_lines(SERVICE, old, new)
