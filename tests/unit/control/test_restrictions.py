@@ -180,6 +180,8 @@ def test_derived_job_follows_a_host_path_to_its_parent_in_another_slot() -> None
     path = structs.replace(SRV, is_read_only=True)
     job = service_of("job", path, mode=JOB, labels={JOB_OF_LABEL: "db"})
     assert allowed(job, service_of("db", SRV), directory_of("db", slot=2)) == "a"
+    released = replace(directory_of("db"), is_released=True, node=B)
+    assert allowed(job, service_of("db", SRV), released, directory_of("db", slot=2)) == "a"
 
 
 def test_job_follows_a_host_path_to_the_data_of_its_own_name() -> None:

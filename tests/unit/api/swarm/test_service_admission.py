@@ -95,3 +95,17 @@ def test_existing_volume_is_bound_unless_another_request_was_faster(*, is_claime
     )
     changes, _ = admission.decide(state(*[binding_of("(restored)")] * is_claimed))
     assert (found in changes) is not is_claimed
+
+
+def test_data_gets_another_image_by_an_edit_or_on_request() -> None:
+    assert not refusal(replace(update(body(NEW)), is_edit=True), service(OLD))
+    assert not refusal(replace(update(body(NEW)), is_image_requested=True), service(OLD))
+
+
+def test_address_of_a_port_is_dropped_only_by_a_client_that_could_have_sent_it() -> None:
+    unbound = body(OLD) | {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}}
+    labels = {STACK_LABEL: "shop", "hivewire.port.8080.address": "127.0.0.1"}
+    stored = Service(ServiceId("db"), read_service_spec(unbound | {"Labels": labels}))
+    assert "is bound to 127.0.0.1" in refusal(update(unbound), stored)
+    assert not refusal(replace(update(unbound), is_edit=True), stored)
+    assert not refusal(replace(update(unbound), peers=["db"]), stored)
