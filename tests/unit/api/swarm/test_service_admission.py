@@ -103,7 +103,8 @@ def test_data_gets_another_image_by_an_edit_or_on_request() -> None:
 
 
 def test_address_of_a_port_is_dropped_only_by_a_client_that_could_have_sent_it() -> None:
-    unbound = body(OLD) | {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}}
+    port = {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}
+    unbound = body(OLD) | {"EndpointSpec": {"Ports": [port]}}
     labels = {STACK_LABEL: "shop", "hivewire.port.8080.address": "127.0.0.1"}
     stored = Service(ServiceId("db"), read_service_spec(unbound | {"Labels": labels}))
     assert "is bound to 127.0.0.1" in refusal(update(unbound), stored)
