@@ -8,7 +8,7 @@ import pytest
 
 from cluster.api.docker_json.fields import Json
 from cluster.api.docker_json.service_spec import read_service_spec
-from cluster.api.swarm.service_admission import Admission, ServiceRequest, Update
+from cluster.api.swarm.service_admission import Admission, ServiceRequest, Update, admit_service
 from cluster.model.errors import ClusterError
 from cluster.model.ids import ServiceId
 from cluster.model.label_names import STACK_LABEL
@@ -16,6 +16,8 @@ from cluster.model.local_image import ImageTag
 from cluster.model.service import Service
 from cluster.state.changes import PutVolumeBinding
 from cluster.state.snapshot import Snapshot
+from tests.fakes.backend import MemoryBackend
+from tests.unit.api.caller import container
 from tests.unit.control.snapshots import A, Stored, binding_of, snapshot_of
 
 RESERVED = "app:1"
@@ -110,3 +112,15 @@ def test_address_of_a_port_is_dropped_only_by_a_client_that_could_have_sent_it()
     assert "is bound to 127.0.0.1" in refusal(update(unbound), stored)
     assert not refusal(replace(update(unbound), is_edit=True), stored)
     assert not refusal(replace(update(unbound), peers=["db"]), stored)
+
+
+async def test_rollback_restores_a_setting_that_a_new_spec_may_not_add(
+    backend: MemoryBackend,
+) -> None:
+    void = container(Labels={"hivewire.https.client-ca": "ca"}) | {"Name": "db"}
+    spec = read_service_spec(container() | {"Name": "db"})
+    stored = Service(ServiceId("db"), spec, previous_spec=read_service_spec(void))
+    with pytest.raises(ClusterError, match="as a container label"):
+        await admit_service(backend, update(void), state(stored), is_dry_run=True)
+    admission = await admit_service(backend, update(None), state(stored), is_dry_run=True)
+    assert admission.service.spec == stored.previous_spec
