@@ -18,7 +18,7 @@ from cluster.state.changes import PutVolumeBinding
 from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import container
-from tests.unit.control.snapshots import A, Stored, binding_of, snapshot_of
+from tests.unit.control.snapshots import A, Stored, binding_of, snapshot_of, task_of
 
 RESERVED = "app:1"
 OLD, NEW = (f"postgres:15@sha256:{it * 64}" for it in "ab")
@@ -124,3 +124,25 @@ async def test_rollback_restores_a_setting_that_a_new_spec_may_not_add(
         await admit_service(backend, update(void), state(stored), is_dry_run=True)
     admission = await admit_service(backend, update(None), state(stored), is_dry_run=True)
     assert admission.service.spec == stored.previous_spec
+
+
+async def test_new_mount_waits_until_all_nodes_report_anonymous_volumes(
+    backend: MemoryBackend,
+) -> None:
+    unmounted = body(OLD) | {"TaskTemplate": {"ContainerSpec": {"Image": OLD}}}
+    stored = Service(ServiceId("db"), read_service_spec(unmounted))
+    upgrading = snapshot_of(stored, task_of(stored), level=3)
+    with pytest.raises(ClusterError, match="could hide an anonymous volume of db"):
+        await admit_service(backend, update(body(OLD)), upgrading, is_dry_run=True)
+
+
+async def test_only_a_rollback_warns_that_it_changes_mounts(backend: MemoryBackend) -> None:
+    scratch = container(Mounts=[{"Type": "tmpfs", "Target": "/scratch"}]) | {"Name": "db"}
+    spec = read_service_spec(container() | {"Name": "db"})
+    stored = Service(ServiceId("db"), spec, previous_spec=read_service_spec(scratch))
+    for requested, expected in (
+        (scratch, []),
+        (None, ["the rollback changes the service's mounts"]),
+    ):
+        admission = await admit_service(backend, update(requested), state(stored), is_dry_run=True)
+        assert [it for it in admission.warnings if "rollback" in it] == expected
