@@ -122,7 +122,10 @@ services:
   web:
     <<: *app
     ports: ["8091:80"]
-    deploy: {{replicas: 2, update_config: {{order: start-first, monitor: 1s}}}}
+    deploy:
+      replicas: 2
+      labels: [hivewire.shared-volumes=true]
+      update_config: {{order: start-first, monitor: 1s}}
   worker: {{<<: *app, deploy: {{update_config: {{monitor: 1s}}}}}}
 secrets: {{key: {{file: ./key}}}}
 volumes: {{uploads: {{}}}}
