@@ -2,7 +2,7 @@
 
 The scheduler knows only bound volumes. A volume that a user has created and filled on one node is
 therefore bound to that node before the service is stored. If several nodes have it, all copies are
-bound, and a single replica waits until a constraint or a release has left one (`volumes.heirs`).
+bound, and a single replica waits until a constraint or a release has left one (`bindings.heirs`).
 
 Invariants:
 - A node can claim a volume only for a service that the scheduler could give it anyway.
@@ -64,8 +64,7 @@ async def find_existing_volumes(
     if not names:
         return [], []
     nodes = list(snapshot.nodes.values())
-    answers = await asyncio.gather(*(volumes_of(backend, it) for it in nodes))
-    listings = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
+    listings = await _list_volumes(backend, nodes)
     bindings, warnings = _bind(new, spec, snapshot, listings)
     warnings += check_settings(spec, snapshot, listings)
     if silent := sorted(node_name(it) for it in nodes if it.id not in listings):
@@ -196,9 +195,14 @@ async def are_missing(
     if any("/" in it.volume or is_template(it.volume) for it in bindings):
         return False
     nodes = [snapshot.nodes[it] for it in {it.node for it in bindings} if it in snapshot.nodes]
-    answers = await asyncio.gather(*(volumes_of(backend, it) for it in nodes))
-    listings = {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
+    listings = await _list_volumes(backend, nodes)
     return all(it.node in listings and it.volume not in listings[it.node] for it in bindings)
+
+
+async def _list_volumes(backend: RemoteNodes, nodes: list[Node]) -> Listings:
+    """Return the volumes of each of the nodes that responds."""
+    answers = await asyncio.gather(*(volumes_of(backend, it) for it in nodes))
+    return {node.id: it for node, it in zip(nodes, answers, strict=True) if it is not None}
 
 
 async def volumes_of(backend: RemoteNodes, node: Node) -> dict[str, ListedVolume] | None:

@@ -9,7 +9,6 @@ held up, the command fails afterward instead (`check_shipped`).
 
 from __future__ import annotations
 
-import json
 import tarfile
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -80,7 +79,7 @@ def check_shipped(daemon: Client, stack: str, names: Collection[str]) -> None:
     Raises:
         CliError: If a node has kept a service's version instead.
     """
-    in_stack = {"filters": json.dumps({"label": [f"{STACK_LABEL}={stack}"]})}
+    in_stack = {"filters": {"label": [f"{STACK_LABEL}={stack}"]}}
     missed: list[_Change] = []
     for service in daemon.get("/services", in_stack).items():
         if service.text("Spec.Name") in names:
@@ -97,7 +96,7 @@ def _unrecorded(daemon: Client, service: JsonObject) -> Iterator[_Change]:
     places = {path: shipped_place(path, mounts) for path in _config_names(spec)}
     if not any(places.values()):
         return
-    of_service = {"filters": json.dumps({"service": [service.text("ID")]})}
+    of_service = {"filters": {"service": [service.text("ID")]}}
     tasks = _one_task_per_node(service, daemon.get("/tasks", of_service).items())
     targets = {place[0].target for place in places.values() if place}
     records = [
@@ -141,8 +140,9 @@ def _changes(
 ) -> Iterator[_Change]:
     mounted = {(it.source, it.target) for it in _mounts(service.at("Spec"))}
     deployed = _config_names(service.at("Spec"))
+    mounts = _mounts(spec)
     for path, name in _config_names(spec).items():
-        place = shipped_place(path, _mounts(spec))
+        place = shipped_place(path, mounts)
         is_in_use = place and (place[0].source, place[0].target) in mounted
         if not is_in_use or deployed.get(path) == name or name not in configs:
             continue

@@ -35,7 +35,7 @@ from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.stack.image_volumes import is_random_name
 from cluster.model.stack.shipped_directories import SHIPPED_LABEL
 from cluster.stack.storage.image_volumes import is_image_volume
-from cluster.stack.storage.shared_volumes import share_directories, written_host_paths
+from cluster.stack.storage.shared_volumes import is_shared, share_directories, written_host_paths
 from cluster.stack.storage.shipping import (
     LocalFile,
     LocalSource,
@@ -420,7 +420,7 @@ def _check_is_not_data(use: _Use) -> None:
 
 def _share(stack: Stack, uses: Sequence[_Use], deployed: Deployed) -> None:
     """Let each service's replicas share the volumes of `uses`, unless that has to be declared."""
-    undeclared = {str(it["Name"]) for it in stack.services if not _is_shared(JsonObject(it))}
+    undeclared = {str(it["Name"]) for it in stack.services if not is_shared(JsonObject(it))}
     for spec in stack.services:
         share_directories(spec, {str(use.mount["Source"]) for use in uses})
     problems = Problems()
@@ -430,18 +430,14 @@ def _share(stack: Stack, uses: Sequence[_Use], deployed: Deployed) -> None:
     problems.check()
 
 
-def _is_shared(spec: JsonObject) -> bool:
-    return spec.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
-
-
 def _check_sharing_is_declared(use: _Use, undeclared: set[str], deployed: Deployed) -> None:
     """Reject new replicas that would share an image's `VOLUME` only because it is a directory.
 
     Two database servers corrupt shared files, and two web servers must not have separate uploads.
     """
     name = str(use.spec["Name"])
-    is_implied = name in undeclared and _is_shared(JsonObject(use.spec))
-    if not is_implied or _is_shared(deployed.services.get(name, JsonObject({}))):
+    is_implied = name in undeclared and is_shared(JsonObject(use.spec))
+    if not is_implied or is_shared(deployed.services.get(name, JsonObject({}))):
         return
     if paths := written_host_paths(JsonObject(use.spec)):
         raise use.error(

@@ -62,7 +62,7 @@ def _as_declared(
     """Return a spec that shares its volumes if its file says so, or else if it does today."""
     name = service.text("Name")
     stored = deployed.get(name, JsonObject({}))
-    if _has_label(stored):
+    if is_shared(stored):
         return _labeled(service, SHARED_VOLUMES_LABEL, "true").fields()
     is_declared = SHARED_VOLUMES_LABEL in service.fields("Labels")
     if is_declared or stored.number("Mode.Replicated.Replicas") > 1:
@@ -151,7 +151,8 @@ def written_host_paths(service: JsonObject) -> set[str]:
     return {it for it in written if not is_system_path(it) and ".Task." not in it}
 
 
-def _has_label(service: JsonObject) -> bool:
+def is_shared(service: JsonObject) -> bool:
+    """Return whether a service spec has the label with which its replicas share their volumes."""
     return service.fields("Labels").get(SHARED_VOLUMES_LABEL) == "true"
 
 
@@ -168,7 +169,7 @@ def _is_global(service: JsonObject) -> bool:
 
 def _is_on_one_node(service: JsonObject) -> bool:
     return not _is_global(service) and (
-        _has_label(service) or service.number("Mode.Replicated.Replicas") <= 1
+        is_shared(service) or service.number("Mode.Replicated.Replicas") <= 1
     )
 
 
