@@ -8,19 +8,26 @@ Invariant: `unpack_untrusted` changes nothing outside its boundary, whatever the
 
 import errno
 import os
-import shutil
 import stat
 import tarfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO, cast
 
 from cluster.linux.atomic_file import open_regular, replacing, temporary_sibling
-from cluster.linux.tar_header import StrictHeader
+from cluster.linux.tar_header import StrictHeader, encode_header
 
-PIECE_BYTES = 64 * 1024
+PIECE_BYTES = 256 * 1024
+_READ_AHEAD_BYTES = 32 * 1024
+"""`tarfile` copies the rest of its buffer for each header, so a large one slows small files."""
+_TYPES = {
+    stat.S_IFREG: tarfile.REGTYPE,
+    stat.S_IFDIR: tarfile.DIRTYPE,
+    stat.S_IFLNK: tarfile.SYMTYPE,
+    stat.S_IFIFO: tarfile.FIFOTYPE,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +68,34 @@ class Destination:
         return path
 
 
+class _Placer:
+    """Places the entries of one stream, and resolves a directory once for a run of files in it.
+
+    Invariant: the remembered path consists of real directories within the boundary. Unpacking never
+    removes or replaces a directory, so it stays there.
+    """
+
+    def __init__(self, destination: Destination) -> None:
+        self._destination = destination
+        self._parents: dict[str, Path] = {}
+        """The resolved parent of the previous entry, by its name, if that was a regular file."""
+
+    def place(self, entry: tarfile.TarInfo) -> Path:
+        """Return the path of an entry, and create the missing parents of a file or link."""
+        directory, _, name = entry.name.rpartition("/")
+        is_file = entry.isreg() and name not in ("", ".", "..")
+        if is_file and directory in self._parents:
+            return self._parents[directory] / name
+        self._parents.clear()
+        path = self._destination.place(entry.name)
+        if entry.isreg() or entry.issym() or entry.islnk():
+            path.parent.mkdir(parents=True, exist_ok=True)
+        is_below_top = PurePosixPath(directory.lstrip("/")).is_relative_to(self._destination.top)
+        if is_file and is_below_top and path.parent.is_relative_to(self._destination.boundary):
+            self._parents[directory] = path.parent
+        return path
+
+
 def top_of(path: str) -> str:
     """Return the name of the top-level tar entry for `path`, following `docker cp`.
 
@@ -74,7 +109,7 @@ def pack(path: str, top: str, stream: IO[bytes]) -> None:
     """Write a file or a directory tree as a tar stream.
 
     Symlinks are not followed. Devices, sockets, files that are deleted meanwhile, and the contents
-    of /proc and /sys are skipped.
+    of /proc and /sys are skipped. As with Docker, times are whole seconds, and owners are numbers.
 
     Args:
         path: The file or directory.
@@ -84,26 +119,56 @@ def pack(path: str, top: str, stream: IO[bytes]) -> None:
     Raises:
         OSError: If a file cannot be read or the stream cannot be written.
     """
-    with tarfile.open(fileobj=stream, mode="w|", bufsize=PIECE_BYTES) as archive:
-        pending = _add(archive, path, top)
-        while pending:
-            with suppress(FileNotFoundError):
-                pending += _add(archive, *pending.pop())
+    links: dict[tuple[int, int], str] = {}
+    pending = _add(stream, path, top.lstrip("/"), links)
+    while pending:
+        with suppress(FileNotFoundError):
+            pending += _add(stream, *pending.pop(), links)
+    stream.write(bytes(2 * tarfile.BLOCKSIZE))
 
 
-def _add(archive: tarfile.TarFile, path: str, name: str) -> list[tuple[str, str]]:
-    """Write one entry, and return the paths and names of its children, last first."""
-    if stat.S_IFMT(os.lstat(path).st_mode) in (stat.S_IFSOCK, stat.S_IFCHR, stat.S_IFBLK):
+def _add(
+    stream: IO[bytes], path: str, name: str, links: dict[tuple[int, int], str]
+) -> list[tuple[str, str]]:
+    """Write one entry, and return the paths and names of its children, last first.
+
+    `links` maps the device and inode of each file with several links to its first name.
+    """
+    status = os.lstat(path)
+    if stat.S_IFMT(status.st_mode) not in _TYPES:
         return []
-    entry = archive.gettarinfo(path, name)
+    inode = (status.st_dev, status.st_ino)
+    entry = tarfile.TarInfo(name)
+    entry.type = tarfile.LNKTYPE if inode in links else _TYPES[stat.S_IFMT(status.st_mode)]
+    entry.mode = status.st_mode
+    entry.uid = status.st_uid
+    entry.gid = status.st_gid
+    entry.mtime = status[stat.ST_MTIME]
+    entry.linkname = os.readlink(path) if entry.issym() else links.get(inode, "")  # noqa: PTH115
     if entry.isreg():
-        with open(path, "rb", opener=open_regular) as content:
-            archive.addfile(entry, content)
-    elif not (entry.ischr() or entry.isblk()):  # it may have been replaced meanwhile
-        archive.addfile(entry)
+        entry.size = status.st_size
+        with open(path, "rb", buffering=0, opener=open_regular) as content:
+            stream.write(encode_header(entry))
+            stream.writelines(_pieces(content, entry.size))
+        stream.write(bytes(-entry.size % tarfile.BLOCKSIZE))
+        if status.st_nlink > 1:
+            links[inode] = name
+    else:
+        stream.write(encode_header(entry))
     if not entry.isdir() or os.path.realpath(path) in ("/proc", "/sys"):
         return []
-    return [(str(it), f"{name}/{it.name}") for it in sorted(Path(path).iterdir(), reverse=True)]
+    children = sorted(os.listdir(path), reverse=True)  # noqa: PTH208
+    return [(f"{path.rstrip('/')}/{it}", f"{name}/{it}") for it in children]
+
+
+def _pieces(source: IO[bytes], size_bytes: int) -> Iterator[bytes]:
+    """Yield the next `size_bytes` of `source`, or raise OSError if it has fewer."""
+    while size_bytes > 0:
+        piece = source.read(min(size_bytes, PIECE_BYTES))
+        if not piece:
+            raise OSError(errno.EINVAL, "invalid tar archive: a file is shorter than its header")
+        size_bytes -= len(piece)
+        yield piece
 
 
 def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
@@ -114,12 +179,13 @@ def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
             A file is replaced only by a complete one.
     """
     directories: list[tuple[Path, tarfile.TarInfo]] = []
+    placer = _Placer(destination)
     try:
         with tarfile.open(
-            fileobj=stream, mode="r|*", tarinfo=StrictHeader, bufsize=PIECE_BYTES
+            fileobj=stream, mode="r|*", tarinfo=StrictHeader, bufsize=_READ_AHEAD_BYTES
         ) as archive:
             for entry in archive:
-                path = destination.place(entry.name)
+                path = placer.place(entry)
                 if entry.isdir() and not path.is_dir():
                     path.mkdir(0o700, parents=True)
                     directories.append((path, entry))
@@ -134,10 +200,11 @@ def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
 def _make(
     archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path, destination: Destination
 ) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
     if entry.isreg():
+        # The data follows the header. Only a sparse file needs tarfile to fill in its holes.
+        content = archive.extractfile(entry) if entry.issparse() else archive.fileobj
         with replacing(path) as file:
-            shutil.copyfileobj(cast("IO[bytes]", archive.extractfile(entry)), file)
+            file.writelines(_pieces(cast("IO[bytes]", content), entry.size))
     else:
         _link(entry, path, destination)
     if not entry.islnk():  # a hard link shares the attributes of its target

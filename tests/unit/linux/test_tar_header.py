@@ -1,4 +1,4 @@
-"""No reader of tar archives gets past a malformed header, such as those of CVE-2024-6232."""
+"""Headers are the same as with `tarfile`, and no reader gets past one that is malformed."""
 
 import hashlib
 import io
@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given, seed
 from hypothesis import strategies as st
 
 from cluster.formats.images.layer_archive import LayerArchive
@@ -87,3 +87,79 @@ def test_any_records_are_parsed_or_rejected(parts: list[bytes]) -> None:
     stream = io.BytesIO(with_records(b"".join(parts)))
     with suppress(ValueError, tarfile.ReadError):
         assert tarfile.TarFile(fileobj=stream, tarinfo=tar_header.StrictHeader).next()
+
+
+def mostly(plain, other):
+    return st.integers(0, 15).flatmap(lambda it: plain if it else other)
+
+
+def numbers(limit):
+    return mostly(st.integers(0, limit - 1), st.sampled_from([-1, limit - 1, limit]))
+
+
+TEXTS = mostly(
+    st.text("a/. =\n\x7f", max_size=8),
+    st.sampled_from(["é", "\udcff", "a\0b", *("\x7f" * it for it in range(88, 102))]),
+)
+FIELDS = st.fixed_dictionaries(
+    {
+        "name": TEXTS,
+        "linkname": TEXTS,
+        "uname": mostly(st.just(""), TEXTS),
+        "gname": mostly(st.just(""), TEXTS),
+        "type": mostly(st.sampled_from([b"0", b"1", b"2", b"5"]), st.sampled_from([b"3", b"\0"])),
+        "mode": st.integers(0, 0o177777),
+        "uid": numbers(8**7),
+        "gid": numbers(8**7),
+        "size": numbers(8**11),
+        "mtime": mostly(numbers(8**11), st.just(1.5)),
+        "pax_headers": st.dictionaries(st.sampled_from(["atime", "mtime", "path", "k"]), TEXTS),
+    }
+)
+
+
+def info_of(fields):
+    info = tarfile.TarInfo()
+    for name, value in fields.items():
+        setattr(info, name, value)
+    return info
+
+
+def parsed(data, kind):
+    try:
+        info = tarfile.TarFile(fileobj=io.BytesIO(data), tarinfo=kind).next()
+    except tarfile.ReadError as error:
+        return str(error)
+    return info and (info.name, info.get_info(), info.pax_headers, info.offset_data)
+
+
+@seed(102)
+@given(FIELDS)
+def test_header_is_encoded_as_by_tarfile(fields) -> None:
+    assert tar_header.encode_header(info_of(fields)) == info_of(fields).tobuf()
+
+
+def test_pax_record_of_any_length_is_encoded_as_by_tarfile() -> None:
+    for length in range(1100):
+        info = info_of({"pax_headers": {"k": "v" * length}})
+        assert tar_header.encode_header(info) == info.tobuf()
+
+
+@seed(102)
+@given(
+    FIELDS,
+    st.sampled_from([tarfile.PAX_FORMAT, tarfile.GNU_FORMAT]),
+    st.dictionaries(st.integers(-512, -1), st.sampled_from(b"\0 /078_\x80\xff"), max_size=2),
+    st.booleans(),
+)
+@example({"name": "a"}, tarfile.PAX_FORMAT, {345 - 512: ord("p")}, True)
+@example({"name": "a"}, tarfile.PAX_FORMAT, {335 - 512: ord("8"), 329 - 512: ord("8")}, True)
+@example({"name": "a"}, tarfile.PAX_FORMAT, {-512: ord("b")}, False)
+def test_header_is_parsed_as_by_tarfile(fields, form, damage, is_checksum_repaired) -> None:
+    data = bytearray(info_of(fields).tobuf(form))
+    for offset, value in damage.items():
+        data[offset] = value
+    if is_checksum_repaired:
+        data[-364:-356] = b" " * 8
+        data[-364:-357] = b"%06o\0" % sum(data[-512:])
+    assert parsed(data, tar_header.BoundedHeader) == parsed(data, tarfile.TarInfo)

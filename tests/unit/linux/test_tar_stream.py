@@ -39,6 +39,8 @@ def test_round_trip_preserves_tree_except_set_id_bits(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.tuples(KINDS, PATHS, PATHS), max_size=6))
+@example([(REGTYPE, "a", ""), (REGTYPE, "..", ""), (REGTYPE, "../kept", "")])
+@example([(SYMTYPE, "a", "."), (REGTYPE, "a/b", ""), (SYMTYPE, "a", ".."), (REGTYPE, "a/kept", "")])
 @example([(SYMTYPE, "", "."), (REGTYPE, "kept", "")])
 @example([(SYMTYPE, "a", ".."), (DIRTYPE, "a", ""), (REGTYPE, "a/kept", "")])
 @example([(SYMTYPE, "a", "../kept"), (LNKTYPE, "b", "out/a"), (REGTYPE, "b", "")])
@@ -164,15 +166,46 @@ def test_pack_skips_sockets_devices_and_the_files_of_the_kernel(tmp_path: Path) 
     assert packed_names("/proc") == ["top"]
 
 
-@pytest.mark.parametrize("kind", [tarfile.CHRTYPE, tarfile.BLKTYPE], ids=["character", "block"])
-def test_pack_skips_a_file_that_becomes_a_device(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: bytes
+def test_pack_does_not_read_a_file_that_becomes_special(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    device = tarfile.TarInfo("top")
-    device.type = kind
+    """The FIFO stands for a device that a task creates between lstat(2) and open(2)."""
     (tmp_path / "file").touch()
-    monkeypatch.setattr(tarfile.TarFile, "gettarinfo", Mock(return_value=device))
-    assert packed_names(str(tmp_path / "file")) == []
+    os.mkfifo(tmp_path / "fifo")
+    status = (tmp_path / "file").stat()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "lstat", Mock(return_value=status))
+        with pytest.raises(OSError, match="not a regular file"):
+            packed_names(str(tmp_path / "fifo"))
+
+
+def test_pack_fails_if_a_file_shrinks(tmp_path: Path) -> None:
+    class Truncating(io.BytesIO):
+        def write(self, data: object) -> int:
+            (tmp_path / "file").write_text("x")
+            return super().write(cast("bytes", data))
+
+    (tmp_path / "file").write_text("longer")
+    with pytest.raises(OSError, match="shorter than its header"):
+        pack(str(tmp_path / "file"), "top", Truncating())
+
+
+def test_unpack_fills_the_holes_of_a_sparse_file(tmp_path: Path) -> None:
+    entry = tarfile.TarInfo("sparse")
+    entry.size = 2
+    entry.pax_headers = {"GNU.sparse.map": "3,2", "GNU.sparse.realsize": "5"}
+    stream = io.BytesIO(entry.tobuf() + b"ab".ljust(1536, b"\0"))
+    unpack_untrusted(stream, Destination(tmp_path, ".", tmp_path))
+    (tmp_path / "sparse").chmod(0o600)
+    assert (tmp_path / "sparse").read_bytes() == b"\0\0\0ab"
+
+
+@pytest.mark.parametrize("boundary", [".", "top"])
+def test_file_at_the_top_does_not_admit_its_siblings(tmp_path: Path, boundary: str) -> None:
+    stream = stream_of(("top", REGTYPE, 0o644), ("sibling", REGTYPE, 0o644))
+    with pytest.raises(OSError, match="invalid tar archive"):
+        unpack_untrusted(stream, Destination(tmp_path / "top", "top", tmp_path / boundary))
+    assert [it.name for it in tmp_path.iterdir()] == ["top"]
 
 
 def stream_of(*entries: tuple[str, bytes, int]) -> io.BytesIO:
