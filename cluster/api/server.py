@@ -68,6 +68,7 @@ from cluster.api.engine.containers import routes as containers
 from cluster.api.engine.events import EventHistory
 from cluster.api.engine.system import OS_TYPE
 from cluster.api.flows import routes as flows
+from cluster.api.flows.address_history import AddressHistory
 from cluster.api.http.access import USER_HEADER, admitted, authorized, delayed, is_read_only
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.fencing import fenced
@@ -161,6 +162,7 @@ def make_app(backend: Backend, history: EventHistory, requests: RequestStats) ->
     history.include_local_events()
     app[events.HISTORY] = history
     app[dashboard.OVERVIEW] = Overview(backend, history)
+    app[flows.ADDRESS_HISTORY] = AddressHistory(backend)
     app[networks.SHOWS_CONTAINERS] = True
     forwarder, proxy = Forwarder(backend), NodeProxy(backend)
     routes = [fenced(backend, it) for module in ROUTE_MODULES for it in _bound(module, backend)]
@@ -242,7 +244,8 @@ async def serve(
     with _listening_socket(socket_path, group) as listener:
         async with AsyncExitStack() as stack:
             app = make_app(backend, history, requests)
-            runner, loops = await _run(app, stack), [history.run, backend.volumes.delete_leftovers]
+            runner = await _run(app, stack)
+            loops = [history.run, app[flows.ADDRESS_HISTORY].run, backend.volumes.delete_leftovers]
             api = _limited(runner, connections_max, _peer_process)
             if api_listen is not None and runner.server is not None:
                 port = TcpPort(backend, runner.server, api_listen, api_names)

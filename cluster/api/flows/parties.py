@@ -4,13 +4,15 @@ Invariant: an address is named after a task only if that task held it at the tim
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
+from dataclasses import dataclass
 from enum import StrEnum
 from math import inf
 
 from msgspec import Struct
 
 from cluster.model.access import guest_caller
+from cluster.model.ids import NetworkId
 from cluster.model.task import Task, is_ended, is_standalone
 
 SKEW_S = 2.0
@@ -49,22 +51,40 @@ def party_of(task: Task) -> Party:
     return Party(task.service_settings.job_of or task.service_name, Kind.SERVICE)
 
 
-class Holders:
-    """The tasks that have held each overlay address. Times are in Unix seconds."""
+@dataclass(frozen=True, slots=True)
+class Tenure:
+    """The period in which a task held an overlay address, in Unix seconds."""
 
-    def __init__(self, tasks: Iterable[Task], started_at: Mapping[str, float]) -> None:
-        """Index the tasks. `started_at` has the creation times of their sandboxes, if known."""
-        self._spans = defaultdict[tuple[str, str], list[tuple[float, float, Party]]](list)
-        for task in tasks:
-            if task.interfaces or (task.status.run and task.id not in started_at):
-                continue  # the container got its addresses at an unknown time
-            # A task may have waited for a free address.
-            first = max(task.meta.created_at, started_at.get(task.id, 0) - SKEW_S)
-            last = task.status.timestamp + SKEW_S if is_ended(task.status.state) else inf
-            for it in task.attachments:
-                self._spans[it.network, it.address].append((first, last, party_of(task)))
+    network: NetworkId
+    address: str
+    party: Party
+    first: float
+    last: float
+
+
+def tenures(task: Task, started_at: float | None = None) -> list[Tenure]:
+    """Return a task's tenures. `started_at` is the creation time of its sandbox, if known."""
+    if task.interfaces or (task.status.run and started_at is None):
+        return []  # the container got its addresses at an unknown time
+    # A task may have waited for a free address.
+    first = max(task.meta.created_at, (started_at or 0) - SKEW_S)
+    last = task.status.timestamp + SKEW_S if is_ended(task.status.state) else inf
+    return [Tenure(it.network, it.address, party_of(task), first, last) for it in task.attachments]
+
+
+class Holders:
+    """The parties that have held each overlay address."""
+
+    def __init__(self, known: Iterable[Tenure]) -> None:
+        self._tenures = defaultdict[tuple[str, str], list[Tenure]](list)
+        for tenure in known:
+            self._tenures[tenure.network, tenure.address].append(tenure)
 
     def between(self, callee: Task, address: str, first: float, last: float) -> set[Party]:
         """Return the known holders of an address on a callee's networks, within a period."""
-        spans = (it for a in callee.attachments for it in self._spans.get((a.network, address), ()))
-        return {party for begin, end, party in spans if begin <= last and first <= end}
+        return {
+            tenure.party
+            for attachment in callee.attachments
+            for tenure in self._tenures.get((attachment.network, address), ())
+            if tenure.first <= last and first <= tenure.last
+        }

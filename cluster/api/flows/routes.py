@@ -1,12 +1,14 @@
 """The routes of `hivewire network flows`: one for users, and one that managers call on nodes."""
 
 import asyncio
+from collections.abc import Sequence
 
 from aiohttp import web
 
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.backend.local_node import LocalNode, require_agent
-from cluster.api.flows.parties import Kind, Party
+from cluster.api.flows.address_history import AddressHistory
+from cluster.api.flows.parties import Kind, Party, Tenure
 from cluster.api.flows.summary import Report, Summary, summarize
 from cluster.api.http.lookup import find_service
 from cluster.api.http.node_client import NodeApi
@@ -26,6 +28,7 @@ NODE_TIMEOUT_S = 10.0
 NODES_MAX = 16
 """Maximum number of nodes that one request asks at a time."""
 
+ADDRESS_HISTORY = web.AppKey("address_history", AddressHistory)
 routes = RouteTable()
 
 
@@ -42,7 +45,8 @@ async def list_flows(backend: StoreAndRemote, request: web.Request) -> web.Respo
     name = request.query.get("service")
     selected = _selected(backend.snapshot(), name) if name else None
     with SCANS.of(request).held(request):
-        summary = await collect(backend, with_open=query_flag(request, "open"))
+        past = request.app[ADDRESS_HISTORY].tenures()
+        summary = await collect(backend, past, with_open=query_flag(request, "open"))
     if selected is None:
         return json_response(summary)
     parties = {Party(it, Kind.SERVICE) for it in selected}
@@ -64,7 +68,7 @@ async def list_records(backend: LocalNode, request: web.Request) -> web.Response
     return json_response(await read(query_flag(request, "open")))
 
 
-async def collect(backend: StoreAndRemote, *, with_open: bool = False) -> Summary:
+async def collect(backend: StoreAndRemote, past: Sequence[Tenure], *, with_open: bool) -> Summary:
     """Ask the nodes that have tasks for their records, and add them up."""
     reports: dict[NodeId, Report | None] = {}
     slots = asyncio.Semaphore(NODES_MAX)
@@ -85,4 +89,4 @@ async def collect(backend: StoreAndRemote, *, with_open: bool = False) -> Summar
             reports[node.id] = None
             if node.state is not NodeState.DOWN:
                 group.create_task(ask(node))
-    return await asyncio.to_thread(summarize, backend.snapshot(), reports, backend.now())
+    return await asyncio.to_thread(summarize, backend.snapshot(), reports, backend.now(), past)

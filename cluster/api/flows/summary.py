@@ -7,13 +7,13 @@ Invariant: a node's report affects only the rows that have one of its own tasks 
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
 from msgspec import Struct
 
-from cluster.api.flows.parties import INGRESS, Holders, Kind, Party, party_of
+from cluster.api.flows.parties import INGRESS, Holders, Kind, Party, Tenure, party_of, tenures
 from cluster.api.flows.suggestions import Call, Suggestion, suggest
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import node_name
@@ -66,8 +66,20 @@ class Report:
         return max(0, self.received_at - max(0, self.flows.now - at))
 
 
-def summarize(snapshot: Snapshot, reports: Mapping[NodeId, Report | None], now: float) -> Summary:
-    """Return the cluster's flows at Unix time `now`. A node that did not respond maps to None."""
+def summarize(
+    snapshot: Snapshot,
+    reports: Mapping[NodeId, Report | None],
+    now: float,
+    past: Iterable[Tenure] = (),
+) -> Summary:
+    """Return the cluster's flows.
+
+    Args:
+        snapshot: The cluster state.
+        reports: The response of each node, or None if it sent none.
+        now: The current Unix time.
+        past: The tenures of tasks that have been deleted.
+    """
     observed = [
         (task, sandbox, report)
         for node, report in reports.items()
@@ -76,11 +88,16 @@ def summarize(snapshot: Snapshot, reports: Mapping[NodeId, Report | None], now: 
         if (task := snapshot.tasks.get(TaskId(key))) is not None and task.node == node
     ]
     started_at = {str(task.id): report.local_time(it.started_at) for task, it, report in observed}
-    holders = Holders(snapshot.tasks.values(), started_at)
+    holders = Holders(
+        tenure
+        for task in snapshot.tasks.values()
+        for tenure in tenures(task, started_at.get(task.id))
+    )
+    past_holders = Holders(past)
     pairs = defaultdict[tuple[Party, Party, Verdict], list[Call]](list)
     flows, allowed = list[Flow](), list[Call]()
     for task, sandbox, report in observed:
-        for call in _calls(task, sandbox, report, holders):
+        for call in _calls(task, sandbox, report, holders, past_holders):
             if call.record.event is Event.RESOLVED:
                 allowed.append(call)
                 continue
@@ -107,7 +124,9 @@ def summarize(snapshot: Snapshot, reports: Mapping[NodeId, Report | None], now: 
     return Summary(sorted(flows), sorted(set(warnings)), suggestions)
 
 
-def _calls(task: Task, sandbox: SandboxFlows, report: Report, holders: Holders) -> Iterator[Call]:
+def _calls(
+    task: Task, sandbox: SandboxFlows, report: Report, holders: Holders, past_holders: Holders
+) -> Iterator[Call]:
     own, since = party_of(task), report.local_time(sandbox.started_at)
     for it in sandbox.records:
         count, at = it.count, report.local_time(it.last_at)
@@ -115,8 +134,10 @@ def _calls(task: Task, sandbox: SandboxFlows, report: Report, holders: Holders) 
             yield Call(own, Party((it.peer, *it.names)[-1], Kind.EXTERNAL), it, count, at)
             continue
         source = Party(it.peer, Kind.UNKNOWN) if it.peer else INGRESS
-        if len(last := holders.between(task, it.peer, at, at)) == 1:
-            if count > 1 and holders.between(task, it.peer, since, at) != last:
+        last = holders.between(task, it.peer, at, at) or past_holders.between(task, it.peer, at, at)
+        if len(last) == 1:
+            # Deleted tasks do not count here: over time, nearly every address has had one.
+            if count > 1 and holders.between(task, it.peer, since, at) - last:
                 # Only the last connection is certain not to be an earlier holder's.
                 yield Call(source, own, it, count - 1, at)
                 count = 1

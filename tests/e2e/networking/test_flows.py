@@ -114,3 +114,30 @@ def test_suggested_labels_admit_exactly_the_observed_calls(tmp_path: Path) -> No
         assert "shop_intruder tried 3000 ports of shop_db" in listed.stderr
         again = yaml.safe_load(hivewire(layout, "network", "flows", "--suggest").stdout)
         assert again["services"] == found
+
+
+def test_job_stays_a_named_caller_after_its_tasks_are_deleted(tmp_path: Path) -> None:
+    job = service("report", "m1") | {
+        "command": [*PYTHON, "-c", "import socket; socket.create_connection(('db', 80))"],
+        "triggers": {"schedule": [{"cron": "0 0 1 1 *"}]},
+    }
+    del job["deploy"]
+    stack = tmp_path / "stack.yml"
+    stack.write_text(json.dumps({"services": {"db": service("db", "m1")}, "jobs": {"report": job}}))
+    with lab.local_cluster(lab.short_directory(), managers=1, workers=0) as layout:
+        hivewire(layout, "swarm", "update", "--task-history-limit=1")
+        hivewire(layout, "stack", "deploy", "-c", str(stack), "shop")
+        for _ in range(3):
+            hivewire(layout, "job", "run", "shop_report")
+        lab.wait_until(
+            "the earlier runs are deleted",
+            lambda: len(hivewire(layout, "service", "ps", "-q", "shop_report").stdout.split()) == 1,
+        )
+        assert rows(layout) == {("shop_report", "shop_db", "80/tcp", "allowed"): 3}
+
+        hivewire(layout, "service", "rm", "shop_report")
+        lab.wait_until(
+            "its task is deleted",
+            lambda: len(json.loads(lab.api_of(layout, "m1").call("GET", "/tasks"))) == 1,
+        )
+        assert rows(layout) == {("shop_report", "shop_db", "80/tcp", "allowed"): 3}

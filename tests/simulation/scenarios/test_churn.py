@@ -15,6 +15,7 @@ ROUNDS = 4
 SETTLE_S = 20.0
 """Lets the items of the first round expire before the last count, if they last for a minute."""
 BOUNDS = {
+    "AddressHistory._tenures": "TENURES_MAX",
     "EventHistory._history": "EVENTS_KEPT_MAX",
     "ProxyPorts.sockets": "the reply of the proxy, which is not simulated",
     "RecordLog.records": "GossipConfig.tombstone_s",

@@ -9,6 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.api.admission.egress_checks import check_egress
+from cluster.api.flows import address_history
+from cluster.api.flows.address_history import AddressHistory
 from cluster.api.flows.suggestions import Suggestion
 from cluster.api.flows.summary import Report, Summary, summarize
 from cluster.api.http.node_client import RESPONSE_BYTES_MAX
@@ -101,6 +103,28 @@ def test_reused_address_is_named_after_its_holder_at_the_time() -> None:
     assert sources(summary({DB.id: [call(1)]}, old, new)) == {"shop_new": 1, ADDRESS: 4}
     deleted = summary({DB.id: [call(600)]}, new)
     assert allowed(deleted) == ([], f"the label cannot name these callers: {ADDRESS} (unknown)")
+
+
+def after_deletion(deleted: list[Task], record: Record, *tasks: Task) -> Summary:
+    history = AddressHistory(None)
+    history.update(tasks_of([DB, *deleted, *tasks]), tasks_of([DB, *tasks]), NOW)
+    report = Report(NodeFlows(NOW, {DB.id: SandboxFlows(NOW - 1000, (record,))}), NOW)
+    return summarize(state(DB, *tasks), {N1: report}, NOW, history.tenures())
+
+
+def test_deleted_task_is_named_only_for_the_time_in_which_it_held_the_address() -> None:
+    job = task("shop_job", ended_ago_s=500)
+    assert sources(after_deletion([job], call(600))) == {"shop_job": 5}
+    assert sources(after_deletion([job], call(450))) == {ADDRESS: 5}
+    assert sources(after_deletion([job], call(1), task("shop_new", ago_s=400))) == {"shop_new": 5}
+
+
+def test_history_forgets_the_oldest_addresses_at_its_limit(monkeypatch) -> None:
+    monkeypatch.setattr(address_history, "TENURES_MAX", 2)
+    history = AddressHistory(None)
+    for name in ("a", "b", "a", "c"):
+        history.update(tasks_of([task(name)]), tasks_of([]), NOW)
+    assert [(it.party.name, it.last) for it in history.tenures()] == [("a", NOW), ("c", NOW)]
 
 
 def test_task_is_not_named_for_the_time_in_which_it_waited_for_an_address() -> None:
