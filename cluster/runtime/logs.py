@@ -1,7 +1,8 @@
 """Reads the log files that a task's shim writes in the format of `shim.log_format`.
 
-Files are read in chunks, yielding to the event loop between them. Following a log polls the file,
-because the writer is a separate process that may outlive the daemon.
+Files are read in chunks, yielding to the event loop between them. A request for recent lines starts
+near the end, and goes further back only if it must. Following a log polls the file, because the
+writer is a separate process that may outlive the daemon.
 
 Invariant: records are yielded oldest first, each at most once. If files rotate faster than a
 follower reads them, a notice takes the place of the deleted files.
@@ -10,7 +11,8 @@ follower reads them, a notice takes the place of the deleted files.
 import asyncio
 import os
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import BinaryIO
 
@@ -30,7 +32,9 @@ POLL_AFTER_S = 0.1
 """Polling interval when following a log."""
 EARLIER_GAP = b"hivewire: earlier lines were lost to log rotation or a full disk\n"
 """The note for lines that were gone before a request. Unlike a `gap_notice`, it is no error."""
-_READ_BYTES_MAX = 256 * 1024
+_READ_BYTES_MAX = 64 * 1024
+_FIRST_WINDOW_BYTES = 64 * 1024
+"""Distance from the end at which the search for recent lines starts."""
 _STREAMS = {STDOUT: LogStream.STDOUT, STDERR: LogStream.STDERR}
 
 
@@ -42,8 +46,8 @@ async def read_logs(
     tail: int | None,
     since_ns: int,
     is_strict: bool = False,
-) -> AsyncGenerator[LogLine]:
-    """Yield the log lines of a task, oldest first.
+) -> AsyncGenerator[list[LogLine]]:
+    """Yield the log lines of a task in batches, oldest first.
 
     Args:
         directory: The task's directory.
@@ -53,35 +57,55 @@ async def read_logs(
         since_ns: Unix time in nanoseconds. Earlier lines are skipped.
         is_strict: See `Runtime.logs`.
     """
-    reader = LogReader(directory, notes_gaps=True)
-    reader.reports_gaps = is_strict
-    try:
-        kept: deque[LogLine] = deque(maxlen=tail)
-        async for line in _read_available(reader, since_ns):
-            if tail is None:
-                yield line
+    window_bytes = _FIRST_WINDOW_BYTES
+    while True:
+        with closing(LogReader(directory, notes_gaps=True)) as reader:
+            reader.reports_gaps = is_strict
+            wants_recent = tail is not None or since_ns > 0
+            start_ns = reader.start_near_end(window_bytes) if wants_recent else None
+            has_all = start_ns is None or start_ns < since_ns
+            window_bytes *= 4
+            if tail is not None:
+                last = await _last_lines(_read_available(reader, since_ns), tail)
+                if not has_all and sum(map(len, last)) < tail:
+                    continue
+                for lines in last:
+                    yield lines
+            elif has_all:
+                async for lines in _read_available(reader, since_ns):
+                    yield lines
             else:
-                kept.append(line)
-        for line in kept:
-            yield line
-        reader.reports_gaps = True
-        ended = not follow
-        while not ended:
-            ended = is_ended()  # check before reading, so that the last lines are not missed
-            async for line in _read_available(reader, since_ns):
-                yield line
-            if not ended:
-                await asyncio.sleep(POLL_AFTER_S)
-    finally:
-        reader.close()
+                continue
+            reader.reports_gaps = True
+            ended = not follow
+            while not ended:
+                ended = is_ended()  # check before reading, so that the last lines are not missed
+                async for lines in _read_available(reader, since_ns):
+                    yield lines
+                if not ended:
+                    await asyncio.sleep(POLL_AFTER_S)
+            return
 
 
-async def _read_available(reader: LogReader, since_ns: int) -> AsyncGenerator[LogLine]:
+async def _read_available(reader: LogReader, since_ns: int) -> AsyncGenerator[list[LogLine]]:
     while lines := reader.read():
-        for line in lines:
-            if line.written_at_ns >= since_ns:
-                yield line
+        if selected := [line for line in lines if line.written_at_ns >= since_ns]:
+            yield selected
         await asyncio.sleep(0)
+
+
+async def _last_lines(batches: AsyncIterator[list[LogLine]], count: int) -> deque[list[LogLine]]:
+    """Return the batches that hold the last `count` lines, and no others."""
+    kept = deque[list[LogLine]]()
+    surplus = -count
+    async for lines in batches:
+        kept.append(lines)
+        surplus += len(lines)
+        while kept and surplus >= len(kept[0]):
+            surplus -= len(kept.popleft())
+    if surplus > 0:
+        del kept[0][:surplus]
+    return kept
 
 
 class LogReader:
@@ -98,6 +122,31 @@ class LogReader:
         self._rest = b""
         self._is_complete = False
         """Whether the open file was rotated before the last read, so that it cannot grow."""
+
+    def start_near_end(self, size_bytes: int) -> int | None:
+        """Before the first read, skip all but about the last `size_bytes` of the log.
+
+        Returns:
+            The Unix time in nanoseconds of the first remaining record, or None if all remain.
+        """
+        for name in (CURRENT, PREVIOUS):
+            if (file := self._open(name)) is None:
+                continue
+            with ExitStack() as stack:
+                stack.enter_context(file)
+                offset = os.fstat(file.fileno()).st_size - size_bytes
+                if offset <= 0:
+                    size_bytes = -offset
+                    continue
+                data = os.pread(file.fileno(), _READ_BYTES_MAX, offset)
+                if (start := find_record(data)) is None:
+                    return None
+                file.seek(offset + start)
+                self._file = file
+                self._last_ns = HEADER.unpack_from(data, start)[1]
+                stack.pop_all()
+                return self._last_ns
+        return None
 
     def read(self) -> list[LogLine]:
         """Return the next log lines, or an empty list if there are no new ones."""
@@ -174,6 +223,24 @@ class LogReader:
             file.close()
             return None
         return file
+
+
+def find_record(data: bytes) -> int | None:
+    """Return an offset at which a record is certain to start, in bytes from the middle of a file.
+
+    A task's newline always ends a record, so only a newline byte in a header can mislead.
+    """
+    at = HEADER.size
+    while (at := data.find(b"\n", at + 1, len(data) - HEADER.size)) >= 0:
+        may_be_in_header = any(_is_header(data, at - back) for back in range(HEADER.size))
+        if _is_header(data, at + 1) and not may_be_in_header:
+            return at + 1
+    return None
+
+
+def _is_header(data: bytes, at: int) -> bool:
+    length, _, stream = HEADER.unpack_from(data, at)
+    return length <= LINE_BYTES_MAX and stream in _STREAMS
 
 
 def split_records(data: bytes) -> tuple[list[LogLine], bytes]:

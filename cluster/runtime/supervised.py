@@ -546,8 +546,8 @@ class SupervisedRuntime:
         tail: int | None,
         since_ns: int,
         is_strict: bool = False,
-    ) -> AsyncGenerator[LogLine]:
-        """Yield the log lines of the task `task_id`, oldest first.
+    ) -> AsyncGenerator[list[LogLine]]:
+        """Yield the log lines of the task `task_id` in batches, oldest first.
 
         See `Runtime.logs` for `follow`, `tail`, `since_ns` and `is_strict`.
         """

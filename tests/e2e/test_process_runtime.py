@@ -37,6 +37,7 @@ from dataplane.kernel.rules.nftables import LibraryNft
 from dataplane.plan import Interface, Name, Network, NodePlan, Sandbox
 from tests.support.deadlines import DEADLINE_S
 from tests.support.images import DirectoryImages, copy_programs
+from tests.support.logs import each_line
 from tests.support.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.dataplane.dns.names import names_of
 
@@ -162,7 +163,7 @@ async def run(
     await runtime.start(task, sandbox)
     ended = await runtime.wait(task.task_id)
     lines = runtime.logs(task.task_id, follow=False, tail=None, since_ns=0)
-    return ended, [line.data.decode().rstrip("\n") async for line in lines]
+    return ended, [line.data.decode().rstrip("\n") async for line in each_line(lines)]
 
 
 def has_other_users() -> bool:
@@ -171,7 +172,7 @@ def has_other_users() -> bool:
 
 async def first_lines(runtime: SupervisedRuntime, task_id: str, count: int) -> list[str]:
     lines: list[str] = []
-    async for line in runtime.logs(task_id, follow=True, tail=0, since_ns=0):
+    async for line in each_line(runtime.logs(task_id, follow=True, tail=0, since_ns=0)):
         lines.append(line.data.decode().strip())
         if len(lines) == count:
             break
@@ -215,7 +216,7 @@ async def test_exit_status_is_kept_while_daemon_is_down(
     kill(daemon)
     assert await runtime.wait("adopted") == Exit(7)
     lines = runtime.logs("adopted", follow=True, tail=None, since_ns=0)
-    assert [line.data async for line in lines] == [b"done\n"]
+    assert [line.data async for line in each_line(lines)] == [b"done\n"]
 
 
 async def test_task_dies_with_its_shim(runtime: SupervisedRuntime) -> None:

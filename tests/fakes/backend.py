@@ -127,19 +127,19 @@ class _RuntimeWithSampleLogs(MemoryRuntime):
         tail: int | None,
         since_ns: int,
         is_strict: bool = False,  # noqa: ARG002
-    ) -> AsyncGenerator[LogLine]:
+    ) -> AsyncGenerator[list[LogLine]]:
         if task_id in self._tasks:
             log = super().logs(task_id, follow=follow, tail=tail, since_ns=since_ns)
             async with aclosing(log):
-                async for line in log:
-                    yield line
+                async for batch in log:
+                    yield batch
             return
         lines = [
             LogLine(LogStream.STDOUT, int(START * 1e9), b"hello\n"),
             LogLine(LogStream.STDERR, int(START * 1e9) + 1, b"oh\n"),
         ]
         for line in deque((it for it in lines if it.written_at_ns >= since_ns), maxlen=tail):
-            yield line
+            yield [line]
 
 
 class _Containers:

@@ -243,7 +243,7 @@ class MemoryRuntime:
         tail: int | None,
         since_ns: int,
         is_strict: bool = False,  # noqa: ARG002
-    ) -> AsyncGenerator[LogLine]:
+    ) -> AsyncGenerator[list[LogLine]]:
         """See `Runtime.logs`."""
         task = self._tasks.get(task_id)
         if task is None:
@@ -251,7 +251,7 @@ class MemoryRuntime:
         seen = task.lines_written
         kept = [line for line in task.lines if line.written_at_ns >= since_ns]
         for line in kept if tail is None else kept[len(kept) - min(tail, len(kept)) :]:
-            yield line
+            yield [line]
         while follow and not (task.ended.is_set() and seen == task.lines_written):
             if seen == task.lines_written:
                 await task.wait_until_changed()
@@ -259,7 +259,7 @@ class MemoryRuntime:
             seen = task.lines_written
             for line in list(task.lines)[len(task.lines) - new :]:
                 if line.written_at_ns >= since_ns:
-                    yield line
+                    yield [line]
 
     def finish(self, task_id: str, code: int, message: str = "", signal: int | None = None) -> None:
         """Simulate that a running task exits on its own with `code`."""

@@ -23,6 +23,7 @@ from cluster.runtime.id_map import has_user
 from dataplane.kernel import netns
 from tests.netns.lab import Lab, lab
 from tests.netns.world import Replica, World
+from tests.support.logs import each_line
 from tests.support.prerequisites import CONTAINERS, TUN, program, requires
 from tests.unit.runtime.harness import Harness
 
@@ -114,7 +115,7 @@ class Node:
         """Return the output of a task's script."""
         text = ""
         lines = self.harness.runtime.logs(task.task_id, follow=True, tail=None, since_ns=0)
-        async for line in lines:
+        async for line in each_line(lines):
             if line.data == b"ready\n":
                 break
             text += line.data.decode()

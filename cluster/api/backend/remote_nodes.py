@@ -2,8 +2,9 @@
 
 import socket
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct
 
 from cluster.api.backend.node_context import NodeContext
 from cluster.model.ids import NodeId, ServiceId, TaskId
@@ -13,8 +14,7 @@ if TYPE_CHECKING:
     from cluster.dispatch.http_client import StreamedResponse
 
 
-@dataclass(frozen=True, slots=True)
-class TaskLogLine:
+class TaskLogLine(Struct, frozen=True, gc=False):
     """A log line, with the task that wrote it and the node that ran the task."""
 
     task: TaskId

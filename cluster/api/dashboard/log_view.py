@@ -174,10 +174,10 @@ class LogView:
             following.cancel()
         return is_behind
 
-    async def _read(self, lines: AsyncIterator[TaskLogLine]) -> bool:
+    async def _read(self, batches: AsyncIterator[list[TaskLogLine]]) -> bool:
         clock = asyncio.get_running_loop().time
         began, cost, behind_s = clock(), 0, 0
-        async for line in lines:
+        async for line in (line async for lines in batches for line in lines):
             self._window.add(line, self._backend.now())
             cost += 1 + len(line.line.data) // 1024
             if cost < LINES_PER_S_MAX:

@@ -140,11 +140,12 @@ class _ContainerStreams:
         elif self._is_strict:
             raise ConnectionResetError("the task has already exited")
         else:
-            lines = self._local.runtime.logs(
+            batches = self._local.runtime.logs(
                 self._task, follow=True, tail=None, since_ns=self._since_ns
             )
-            async for line in lines:
-                yield line.stream, line.data
+            async for lines in batches:
+                for line in lines:
+                    yield line.stream, line.data
         self._is_drained.set()
 
     async def write(self, data: bytes) -> None:

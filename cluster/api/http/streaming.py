@@ -116,11 +116,18 @@ async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     Raises:
         UnavailableError: If an unterminated line exceeds `LINE_BYTES_MAX`.
     """
+    async for block in line_blocks(chunks):
+        for line in block.split(b"\n"):
+            yield line
+
+
+async def line_blocks(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield all lines that each chunk completes, without the last newline. Fails like `lines`."""
     rest = bytearray()
     async for chunk in chunks:
-        *ends, unfinished = chunk.split(b"\n")
-        for end in ends:
-            yield bytes(rest) + end
+        complete, newline, unfinished = chunk.rpartition(b"\n")
+        if newline:
+            yield bytes(rest) + complete
             rest.clear()
         rest += unfinished
         if len(rest) > LINE_BYTES_MAX:

@@ -159,7 +159,7 @@ def describe_omissions(backend: StoreLocalAndRemote, tasks: Iterable[Task]) -> s
 
 async def stream_logs(
     request: web.Request,
-    lines: AsyncIterator[TaskLogLine],
+    batches: AsyncIterator[list[TaskLogLine]],
     final_error: Callable[[], str] | None = None,
     *,
     has_tty: bool,
@@ -168,7 +168,7 @@ async def stream_logs(
 
     Args:
         request: The client's request.
-        lines: The log.
+        batches: The lines of the log.
         final_error: Returns the error that ends the stream, or an empty string.
         has_tty: Whether the spec that the client can inspect has a TTY.
     """
@@ -179,9 +179,11 @@ async def stream_logs(
 
     async def frames() -> AsyncIterator[bytes]:
         has_gap = False
-        async for line in lines:
-            has_gap |= line.line.is_gap
-            yield frame(line, details=details, timestamps=timestamps)[start:]
+        async for lines in batches:
+            has_gap |= any(it.line.is_gap for it in lines)
+            yield b"".join(
+                frame(line, details=details, timestamps=timestamps)[start:] for line in lines
+            )
         errors = (final_error() if final_error else "", _GAP_ERROR if has_gap else "")
         if error := "\n".join(filter(None, errors)):
             yield confirmed_stream.frame(_ERROR_STREAM, f"{error}\n".encode())[start:]

@@ -1,7 +1,8 @@
 """Transfers the logs of many tasks from one node to a manager, over one connection.
 
 The manager posts a `NodeLogQuery` to `NODE_LOGS_PATH` of the node's API. The node responds with one
-JSON `LogEvent` per line, and ends each task's log with an event that has no log line.
+JSON `LogEvent` per line, and ends each task's log with an event that has no log line. Both
+sides handle all events that are available as one batch.
 
 Nodes are untrusted: their responses are validated here, and may only cover the requested tasks.
 """
@@ -9,9 +10,10 @@ Nodes are untrusted: their responses are validated here, and may only cover the 
 import asyncio
 import logging
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Protocol
 
@@ -21,7 +23,7 @@ from aiohttp import web
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.node_client import open_node_call
 from cluster.api.http.routes import RouteTable
-from cluster.api.http.streaming import Write, lines, stream_written
+from cluster.api.http.streaming import Write, line_blocks, stream_written
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.task import LogOptions
@@ -49,8 +51,7 @@ class NodeLogQuery:
     tasks: dict[TaskId, LogOptions]
 
 
-@dataclass(frozen=True, slots=True)
-class LogEvent:
+class LogEvent(msgspec.Struct, frozen=True, gc=False):
     """A log line of a task, or the end of its log."""
 
     task: TaskId
@@ -60,6 +61,9 @@ class LogEvent:
     """Whether the log ended early because the node could not read it."""
 
 
+_ENCODER, _DECODER = msgspec.json.Encoder(), msgspec.json.Decoder(LogEvent)
+
+
 class LogReceiver(Protocol):
     """The callbacks that receive the task logs that one node sends to a manager."""
 
@@ -67,10 +71,10 @@ class LogReceiver(Protocol):
         """Handle the start of a node's log stream, given the node's Unix time in nanoseconds."""
         ...
 
-    async def receive(self, event: LogEvent) -> None:
-        """Handle one log line, or the end of a task's log.
+    async def receive(self, events: Sequence[LogEvent]) -> None:
+        """Handle the next log lines and ends of logs.
 
-        The next event is read only after this call returns, so a slow receiver slows down the
+        Further events are read only after this call returns, so a slow receiver slows down the
         sending node.
         """
         ...
@@ -95,8 +99,8 @@ async def serve_node_logs(backend: StoreLocalAndRemote, request: web.Request) ->
     runtime = _runtime(backend)
 
     async def run(write: Write) -> None:
-        async def send(event: LogEvent) -> None:
-            await write(msgspec.json.encode(event) + b"\n")
+        async def send(events: Sequence[LogEvent]) -> None:
+            await write(_ENCODER.encode_lines(events))
 
         await _read_runtime(runtime, query, send)
 
@@ -134,37 +138,40 @@ async def read_node_logs(
         _check_status(status)
         receiver.opened(_time_ns_untrusted(headers.get(TIME_HEADER, "")))
         unfinished = set(query.tasks)
-        async for data in lines(call.body_untrusted()):
-            event = decode_event_untrusted(data)
-            if event.task not in unfinished:
-                raise UnavailableError(f"node {node} sent the log of a task that was not requested")
-            if event.line is None:
-                unfinished.remove(event.task)
-            await receiver.receive(event)
+        async for data in line_blocks(call.body_untrusted()):
+            events = decode_events_untrusted(data)
+            for event in events:
+                if event.task not in unfinished:
+                    raise UnavailableError(
+                        f"node {node} sent the log of a task that was not requested"
+                    )
+                if event.line is None:
+                    unfinished.remove(event.task)
+            await receiver.receive(events)
         if unfinished:
             raise UnavailableError(
                 f"the log stream from node {node} ended early, before all requested logs were sent"
             )
 
 
-def decode_event_untrusted(data: bytes) -> LogEvent:
-    """Decode one line of a node's response, and truncate its log line to `LINE_BYTES_MAX`.
+def decode_events_untrusted(data: bytes) -> list[LogEvent]:
+    """Decode whole lines of a node's response, and truncate the log lines to `LINE_BYTES_MAX`.
 
     Raises:
-        UnavailableError: If the data is not a valid event.
+        UnavailableError: If the data has an invalid event.
     """
     try:
-        event = msgspec.json.decode(data, type=LogEvent)
+        events = _DECODER.decode_lines(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise UnavailableError(
             "failed to read task logs from another node: its response has a line that is not a "
             "valid JSON log event"
         ) from error
-    return event if event.line is None else replace(event, line=_validated(event.line))
+    return [_validated(event) for event in events]
 
 
 async def _read_runtime(
-    runtime: Runtime, query: NodeLogQuery, send: Callable[[LogEvent], Awaitable[None]]
+    runtime: Runtime, query: NodeLogQuery, send: Callable[[Sequence[LogEvent]], Awaitable[None]]
 ) -> None:
     """Send the local logs in `query`: followed logs concurrently, and the others one by one.
 
@@ -173,10 +180,10 @@ async def _read_runtime(
     lock = asyncio.Lock()
 
     async def read(task: TaskId, options: LogOptions) -> None:
-        async with aclosing(_task_events(runtime, task, options)) as events:
-            async for event in events:
+        async with aclosing(_task_events(runtime, task, options)) as batches:
+            async for events in batches:
                 async with lock:
-                    await send(event)
+                    await send(events)
 
     async with asyncio.TaskGroup() as group:
         for task, options in query.tasks.items():
@@ -188,7 +195,7 @@ async def _read_runtime(
 
 async def _task_events(
     runtime: Runtime, task: TaskId, options: LogOptions
-) -> AsyncGenerator[LogEvent]:
+) -> AsyncGenerator[list[LogEvent]]:
     try:
         log = runtime.logs(
             task,
@@ -198,23 +205,27 @@ async def _task_events(
             is_strict=options.is_strict,
         )
         async with aclosing(log):
-            async for line in log:
-                if options.has(line.stream) or line.is_gap:
-                    yield LogEvent(task, line)
+            async for lines in log:
+                if selected := [it for it in lines if options.has(it.stream) or it.is_gap]:
+                    yield [LogEvent(task, line) for line in selected]
     except (TaskRuntimeError, OSError) as error:
         logger.warning("failed to read task log: task=%r error=%s", task, error)
-        yield LogEvent(task, has_failed=True)
+        yield [LogEvent(task, has_failed=True)]
     else:
-        yield LogEvent(task)
+        yield [LogEvent(task)]
 
 
-def _validated(line: LogLine) -> LogLine:
+def _validated(event: LogEvent) -> LogEvent:
+    if (line := event.line) is None:
+        return event
     if not 0 <= line.written_at_ns < _TIME_NS_MAX:
         raise UnavailableError(
             "failed to read task logs from another node: "
             "it sent a log line with an out-of-range timestamp"
         )
-    return replace(line, data=line.data[:LINE_BYTES_MAX])
+    if len(line.data) > LINE_BYTES_MAX:
+        return replace(event, line=replace(line, data=line.data[:LINE_BYTES_MAX]))
+    return event
 
 
 def _time_ns_untrusted(text: str) -> int:

@@ -1,7 +1,9 @@
-"""Decodes the Engine API's multiplexed log stream and prints it line by line."""
+"""Decodes the Engine API's multiplexed log stream and prints it with task names."""
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Iterator
 from functools import wraps
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import Any, NamedTuple, Protocol
 
 import click
@@ -10,9 +12,11 @@ from cluster.client.connection.api import Client, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.terminal.options import time_option
 from cluster.client.terminal.service_status import slot_of
+from cluster.model.confirmed_stream import HEADER, STDERR
 
-_HEADER_BYTES = 8
-_STDERR, _ERROR = 2, 3
+_ERROR = 3
+_READ_BYTES = 256 * 1024
+_MALFORMED = "invalid log stream from the daemon: malformed frame header"
 FRAME_BYTES_MAX = 1024 * 1024
 """Limit on the frame size. Log lines have at most 16 KiB, so a larger frame indicates corruption.
 """
@@ -22,56 +26,45 @@ _NODE_KEY = "com.docker.swarm.node.id"
 
 
 class _Readable(Protocol):
-    def read(self, amt: int, /) -> bytes: ...
+    def read1(self, amt: int, /) -> bytes: ...
 
 
-class LogLine(NamedTuple):
-    """One log line of a task, with the metadata that identifies its task and node."""
-
-    is_stderr: bool
-    details: dict[str, str]
-    text: bytes
-    timestamp: str = ""
-
-
-def read_frames(stream: _Readable) -> Generator[tuple[bool, bytes]]:
+def read_frames(stream: _Readable) -> Iterator[tuple[bool, bytes]]:
     """Yield (is_stderr, data) for each frame of Docker's multiplexed stream format.
 
     Raises:
         CliError: If the stream is malformed or truncated, or contains an error frame.
     """
-    while header := stream.read(_HEADER_BYTES):
-        size = int.from_bytes(header[4:])
-        if len(header) < _HEADER_BYTES or size > FRAME_BYTES_MAX:
-            raise CliError("invalid log stream from the daemon: malformed frame header")
-        data = stream.read(size)
-        if len(data) < size:
-            raise CliError("lost the connection to the daemon: the output is incomplete")
-        if header[0] == _ERROR:
-            raise CliError(data.decode(errors="replace").strip())
-        yield header[0] == _STDERR, data
+    return chain.from_iterable(_read_batches(stream))
 
 
-def read_lines(stream: _Readable, *, timestamps: bool = False) -> Generator[LogLine]:
-    """Yield the lines of a log stream that was requested with `details=1`.
-
-    Set `timestamps` if the stream was also requested with timestamps.
-
-    Raises:
-        CliError: If the stream is malformed or truncated, or contains an error frame.
-    """
-    for is_stderr, frame in read_frames(stream):
-        timestamp, text = b"", frame
-        if timestamps:
-            timestamp, _, text = text.partition(b" ")
-        details, _, text = text.partition(b" ")
-        pairs = (pair.partition("=") for pair in details.decode("utf-8", "replace").split(","))
-        yield LogLine(
-            is_stderr,
-            {key: value for key, _, value in pairs},
-            text,
-            timestamp.decode("ascii", "replace"),
-        )
+def _read_batches(stream: _Readable) -> Iterator[list[tuple[bool, bytes]]]:
+    """Yield the frames that each read completes, and fail like `read_frames`."""
+    data = b""
+    while chunk := stream.read1(_READ_BYTES):
+        data += chunk
+        frames: list[tuple[bool, bytes]] = []
+        at, error = 0, None
+        while error is None and len(data) - at >= HEADER.size:
+            number, size = HEADER.unpack_from(data, at)
+            start = at + HEADER.size
+            if size > FRAME_BYTES_MAX:
+                error = _MALFORMED
+            elif (end := start + size) > len(data):
+                break
+            elif number == _ERROR:
+                error = data[start:end].decode(errors="replace").strip()
+            else:
+                frames.append((number == STDERR, data[start:end]))
+                at = end
+        yield frames
+        if error is not None:
+            raise CliError(error)
+        data = data[at:]
+    if len(data) >= HEADER.size:
+        raise CliError("lost the connection to the daemon: the output is incomplete")
+    if data:
+        raise CliError(_MALFORMED)
 
 
 class LogStyle(NamedTuple):
@@ -132,38 +125,47 @@ def print_logs(daemon: Client, path: str, query: dict[str, str], style: LogStyle
         query: Query parameters of the logs request.
         style: Format of the line prefix.
     """
-    names = _Names(daemon, style)
-    timestamps = "timestamps" in query
+    formatter = _Formatter(daemon, style, has_timestamps="timestamps" in query)
     with daemon.stream(path, {**query, "details": "1", "frames": "1"}) as response:
-        for line in read_lines(response, timestamps=timestamps):
-            prefix = f"{line.timestamp} " if line.timestamp else ""
-            if not style.raw:
-                prefix += f"{names.name(line.details)} | "
-            if style.details:
-                prefix += ",".join(f"{key}={value}" for key, value in line.details.items()) + " "
-            # Without a prefix, the parts of a long line are joined again.
-            text = line.text.rstrip(b"\n") + b"\n" if prefix else line.text
-            click.echo(prefix.encode() + text, nl=False, err=line.is_stderr)
+        for frames in _read_batches(response):
+            for is_stderr, run in groupby(frames, itemgetter(0)):
+                text = b"".join(formatter.format(frame) for _, frame in run)
+                click.echo(text, nl=False, err=is_stderr)
 
 
-class _Names:
-    """Resolves task and node IDs to a prefix such as `web.1.abcdef@n1`, with a cache."""
+class _Formatter:
+    """Replaces the details of a line with a prefix such as `web.1.abcdef@n1 | `."""
 
-    def __init__(self, daemon: Client, style: LogStyle) -> None:
+    def __init__(self, daemon: Client, style: LogStyle, *, has_timestamps: bool) -> None:
         self._daemon = daemon
         self._style = style
-        self._known: dict[str, str] = {}
+        self._has_timestamps = has_timestamps
+        self._names: dict[bytes, bytes] = {}
+        """The name for each text of details."""
         self._width = 0
 
-    def name(self, details: dict[str, str]) -> str:
-        task_id, node_id = details.get(_TASK_KEY, ""), details.get(_NODE_KEY, "")
-        if not task_id:  # a notice about a service that has no task
-            return self._service_name(details.get(_SERVICE_KEY, "")).ljust(self._width)
-        if task_id not in self._known:
-            self._known[task_id] = self._look_up(task_id, node_id)
-        name = self._known[task_id]
-        self._width = max(self._width, len(name))
-        return name.ljust(self._width)
+    def format(self, frame: bytes) -> bytes:
+        prefix = b""
+        if self._has_timestamps:
+            timestamp, _, frame = frame.partition(b" ")
+            prefix = timestamp + b" "
+        details, _, text = frame.partition(b" ")
+        if not self._style.raw:
+            if details not in self._names:
+                self._names[details] = self._name(details).encode()
+                self._width = max(self._width, len(self._names[details]))
+            prefix += self._names[details].ljust(self._width) + b" | "
+        if self._style.details:
+            prefix += details + b" "
+        # Without a prefix, the parts of a long line are joined again.
+        return prefix + text.rstrip(b"\n") + b"\n" if prefix else text
+
+    def _name(self, details: bytes) -> str:
+        pairs = (pair.partition("=") for pair in details.decode(errors="replace").split(","))
+        ids = {key: value for key, _, value in pairs}
+        if task_id := ids.get(_TASK_KEY):
+            return self._look_up(task_id, ids.get(_NODE_KEY, ""))
+        return self._service_name(ids.get(_SERVICE_KEY, ""))  # a notice, if it has no task
 
     def _service_name(self, service_id: str) -> str:
         if not (service_id and self._style.resolve):

@@ -14,6 +14,7 @@ from cluster.runtime.supervised import SupervisedRuntime
 from cluster.volumes.mounts import TaskMounts
 from cluster.volumes.store import VolumeStore
 from tests.support.images import DirectoryImages, directory_image
+from tests.support.logs import each_line
 
 KINDS = ("container", "directory", "host")
 _numbers = itertools.count()
@@ -65,7 +66,7 @@ class Harness:
         task = await self.start(kind, script, **fields)
         await self.runtime.wait(task.task_id)
         lines = self.runtime.logs(task.task_id, follow=False, tail=None, since_ns=0)
-        return b"".join([line.data async for line in lines]).decode()
+        return b"".join([line.data async for line in each_line(lines)]).decode()
 
     async def execute(self, task: RunSpec, script: str, **fields: Any) -> str:
         """Run a shell script in a task, with `fields` of `ExecSpec`, and return its output."""

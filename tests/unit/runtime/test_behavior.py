@@ -8,6 +8,7 @@ import pytest
 from cluster.model.task import LogStream
 from cluster.runtime.base import Exit, LogLine, Runtime, TaskRuntimeError
 from tests.support.deadlines import DEADLINE_S
+from tests.support.logs import each_line
 from tests.unit.runtime.run_specs import FOREVER, run_spec
 
 STUBBORN = ("sh", "-c", "trap '' TERM; echo ready; sleep 1000")
@@ -30,7 +31,7 @@ async def output(
     runtime: Runtime, task_id: str, *, tail: int | None = None, since_ns: int = 0
 ) -> list[LogLine]:
     lines = runtime.logs(task_id, follow=False, tail=tail, since_ns=since_ns)
-    return [line async for line in lines]
+    return [line async for line in each_line(lines)]
 
 
 async def test_wait_returns_exit_code(runtime: Runtime) -> None:
@@ -145,7 +146,7 @@ async def test_logs_keep_streams_order_and_times(runtime: Runtime) -> None:
 async def test_following_logs_ends_with_the_task(runtime: Runtime) -> None:
     task_id = await started(runtime, "sh", "-c", "echo one; sleep 0.05; echo two; echo three")
     lines = runtime.logs(task_id, follow=True, tail=None, since_ns=0)
-    assert [line.data async for line in lines] == [b"one\n", b"two\n", b"three\n"]
+    assert [line.data async for line in each_line(lines)] == [b"one\n", b"two\n", b"three\n"]
 
 
 async def test_adopt_lists_tasks_until_they_are_removed(runtime: Runtime) -> None:

@@ -1,16 +1,20 @@
 """Writing, rotating and reading task logs, including corrupt ones."""
 
+import asyncio
 import contextlib
 import os
 import resource
 import tempfile
+from collections import deque
 from pathlib import Path
+from unittest.mock import Mock, patch
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cluster.model.task import STABLE_RUN_S, LogStream
-from cluster.runtime import restart
+from cluster.runtime import logs, restart
 from cluster.runtime.base import LogLine
 from cluster.runtime.logs import LogReader, read_logs, split_records
 from cluster.runtime.shim.log_format import (
@@ -26,6 +30,7 @@ from cluster.runtime.shim.log_format import (
     file_bytes_max,
 )
 from cluster.runtime.shim.main import ALIVE, EXIT
+from tests.support.logs import each_line
 
 NOTICE = b"hivewire: lines are missing here\n"
 
@@ -148,7 +153,47 @@ async def test_strict_reader_notices_a_failed_write(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     writer.close(3)
     lines = read_logs(tmp_path, is_ended=bool, follow=False, tail=None, since_ns=0, is_strict=True)
-    assert [line.data async for line in lines] == [b"kept\n", NOTICE]
+    assert [line.data async for line in each_line(lines)] == [b"kept\n", NOTICE]
+
+
+@given(
+    st.randoms(use_true_random=True), st.sampled_from([None, 0, 1, 10, 200, 5000]), st.booleans()
+)
+def test_recent_lines_equal_the_end_of_a_complete_read(rng, tail, has_since) -> None:
+    """The output imitates records, and the headers contain newlines."""
+    forged = HEADER.pack(10, 0x0A0A0A0A0A0A0A0A, STDOUT)
+    pieces = [b"\n", b"\0\0", b"\x01", b"123456789\n", forged, b"\n" + forged, b"x" * 3000]
+    with tempfile.TemporaryDirectory() as name, patch.object(logs, "_FIRST_WINDOW_BYTES", 200):
+        writer, now_ns = LogWriter(name, file_bytes_max=30_000), 0x180A0A0A0A0A0A00
+        for _ in range(rng.randrange(150)):
+            now_ns += rng.randrange(3)
+            writer.write(STDOUT, b"".join(rng.choices(pieces, k=8)), now_ns)
+        writer.close(now_ns)
+        since_ns = now_ns - rng.randrange(100) if has_since else 0
+
+        async def read(**options) -> list[LogLine]:
+            lines = read_logs(Path(name), is_ended=bool, follow=False, **options)
+            return [line async for line in each_line(lines)]
+
+        everything = asyncio.run(read(tail=None, since_ns=0))
+        expected = deque((it for it in everything if it.written_at_ns >= since_ns), maxlen=tail)
+        assert asyncio.run(read(tail=tail, since_ns=since_ns)) == list(expected)
+
+
+@pytest.mark.parametrize("options", [{"tail": 10, "since_ns": 0}, {"tail": None, "since_ns": 91}])
+async def test_recent_lines_are_found_without_reading_the_whole_log(
+    tmp_path: Path, options, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = LogWriter(str(tmp_path), file_bytes_max=2_000_000)
+    writer.write(STDOUT, b"an earlier line\n" * 100_000, 1)
+    for number in range(91, 101):  # the first of these rotates the file
+        writer.write(STDOUT, b"%d\n" % number, number)
+    writer.close(101)
+    parser = Mock(wraps=split_records)
+    monkeypatch.setattr(logs, "split_records", parser)
+    lines = read_logs(tmp_path, is_ended=bool, follow=False, **options)
+    assert [int(line.data) async for line in each_line(lines)] == list(range(91, 101))
+    assert sum(len(call.args[0]) for call in parser.call_args_list) < 100_000
 
 
 def test_output_is_dropped_and_counted_when_disk_is_full(tmp_path: Path) -> None:
@@ -169,12 +214,12 @@ async def test_truncated_last_record_is_skipped(tmp_path: Path) -> None:
     record = HEADER.pack(4, 7, STDOUT) + b"one\n"
     (tmp_path / CURRENT).write_bytes(record + record[:-1])
     lines = read_logs(tmp_path, is_ended=lambda: True, follow=True, tail=None, since_ns=0)
-    assert [line.data async for line in lines] == [b"one\n"]
+    assert [line.data async for line in each_line(lines)] == [b"one\n"]
 
 
 async def test_log_is_empty_when_no_file_exists(tmp_path: Path) -> None:
     lines = read_logs(tmp_path, is_ended=lambda: True, follow=True, tail=3, since_ns=0)
-    assert [line async for line in lines] == []
+    assert [line async for line in each_line(lines)] == []
 
 
 def test_log_size_limit_is_applied(tmp_path: Path) -> None:

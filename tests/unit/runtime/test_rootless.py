@@ -24,7 +24,7 @@ async def main(directory, script, *groups):
     try:
         await runtime.prepare(task)
         await runtime.start(task, None)
-        async for line in runtime.logs("task", follow=True, tail=None, since_ns=0):
+        async for line in each_line(runtime.logs("task", follow=True, tail=None, since_ns=0)):
             print(line.data.decode(), end="")
     finally:
         await runtime.remove("task")

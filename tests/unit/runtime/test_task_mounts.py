@@ -20,6 +20,7 @@ from cluster.volumes.store import VolumeStore
 from tests.support import live_files
 from tests.support.disks import MS_SHARED
 from tests.support.images import DirectoryImages, copy_programs, directory_image
+from tests.support.logs import each_line
 from tests.support.prerequisites import CONTAINERS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.trees import nest
 
@@ -55,7 +56,7 @@ class Node:
         await self.runtime.start(task, None)
         exit_ = await self.runtime.wait(task.task_id)
         lines = self.runtime.logs(task.task_id, follow=False, tail=None, since_ns=0)
-        text = b"".join([line.data async for line in lines]).decode(errors="replace")
+        text = b"".join([line.data async for line in each_line(lines)]).decode(errors="replace")
         return text if not exit_.code else f"{text}({exit_.code})"
 
     async def close(self) -> None:

@@ -13,6 +13,7 @@ from cluster.model.task import LogStream
 from cluster.runtime.base import RunSpec, TaskRuntimeError
 from cluster.runtime.supervised import SupervisedRuntime
 from tests.support.images import DirectoryImages, copy_programs, directory_image
+from tests.support.logs import each_line
 
 
 class Start(Protocol):
@@ -73,7 +74,9 @@ async def test_terminal_supports_input_resize_and_interrupt(
     assert text.split()[:5] == [b"hello", b"40", b"120", b"/dev/pts/0", b"hello"]
     assert (await runtime.wait(task)).code == 130
     await client.close()
-    logged = [line.data async for line in runtime.logs(task, follow=False, tail=2, since_ns=0)]
+    logged = [
+        line.data async for line in each_line(runtime.logs(task, follow=False, tail=2, since_ns=0))
+    ]
     assert logged[0] == b"hello\r\n"
 
 

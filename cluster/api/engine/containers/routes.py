@@ -7,6 +7,8 @@ stopped or removed through these routes, the service replaces it.
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from itertools import takewhile
+from math import inf
 
 import msgspec
 from aiohttp import web
@@ -106,20 +108,22 @@ async def logs(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     options = read_options_untrusted(request.query)
     until = request.query.get("until", "")
     until_ns = None if until == "0" else read_time_ns_untrusted(until)  # Docker's default is "0"
+    last_ns = inf if until_ns is None else until_ns
 
-    async def selected() -> AsyncIterator[TaskLogLine]:
-        lines = local.runtime.logs(
+    async def selected() -> AsyncIterator[list[TaskLogLine]]:
+        batches = local.runtime.logs(
             task.id,
             follow=options.follow,
             tail=options.tail,
             since_ns=options.since_ns,
             is_strict=options.is_strict,
         )
-        async for line in lines:
-            if until_ns is not None and line.written_at_ns > until_ns:
+        async for lines in batches:
+            timely = list(takewhile(lambda it: it.written_at_ns <= last_ns, lines))
+            if wanted := [it for it in timely if options.has(it.stream) or it.is_gap]:
+                yield [TaskLogLine(task.id, NodeId(""), line) for line in wanted]
+            if len(timely) < len(lines):
                 return
-            if options.has(line.stream) or line.is_gap:
-                yield TaskLogLine(task.id, NodeId(""), line)
 
     return await stream_logs(request, selected(), has_tty=task.spec.options.has_tty)
 

@@ -6,7 +6,7 @@ import socket
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import msgspec
@@ -19,7 +19,7 @@ from cluster.api.backend.local_node import LocalTasks
 from cluster.api.server import serve
 from cluster.api.swarm import log_collector
 from cluster.api.swarm.log_collector import (
-    LINES_MAX,
+    BATCHES_MAX,
     NODE_READS_MAX,
     NODE_STREAMS_MAX,
     READ_TIMEOUT_S,
@@ -31,7 +31,7 @@ from cluster.api.swarm.node_logs import (
     LogEvent,
     LogReceiver,
     NodeLogQuery,
-    decode_event_untrusted,
+    decode_events_untrusted,
 )
 from cluster.model.assignment import Assignment
 from cluster.model.errors import UnavailableError
@@ -44,10 +44,13 @@ from cluster.runtime.shim.log_format import STDOUT, LogWriter
 from cluster.state.changes import PutNode
 from cluster.state.tasks import tasks_of
 from tests.fakes.backend import MemoryBackend, make_node
+from tests.support.logs import each_line
 from tests.unit.api.caller import Caller
 from tests.unit.polling import wait_until
 
 W1, W2 = NodeId("w1"), NodeId("w2")
+BUFFERED_LINES = 20_000
+"""More short lines than the buffer for a slow client holds."""
 ALL, FOLLOW = LogOptions(), LogOptions(follow=True)
 
 
@@ -57,7 +60,7 @@ class Cluster:
     def __init__(self, api: Caller, manager: MemoryBackend, directory: Path) -> None:
         self.api, self.manager, self.directory = api, manager, directory
         self.slots = LogSlots()
-        self.open_logs = self.lines_read = 0
+        self.open_logs = self.lines_read = self.batches_read = 0
         self.tunnels: list[socket.socket] = []
         self.tunnels_max = 0
         self.requests: list[str] = []
@@ -95,7 +98,7 @@ class Cluster:
         tail: int | None,
         since_ns: int,
         is_strict: bool = False,  # noqa: ARG002
-    ) -> AsyncGenerator[LogLine]:
+    ) -> AsyncGenerator[list[LogLine]]:
         self.requests.append(task_id)
         log = read_logs(
             self.directory / task_id,
@@ -107,9 +110,10 @@ class Cluster:
         self.open_logs += 1
         try:
             async with contextlib.aclosing(log):
-                async for line in log:
-                    self.lines_read += 1
-                    yield line
+                async for lines in log:
+                    self.lines_read += len(lines)
+                    self.batches_read += 1
+                    yield lines
         finally:
             self.open_logs -= 1
 
@@ -156,7 +160,7 @@ class Client:
         self.lines: defaultdict[TaskId, list[bytes]] = defaultdict(list)
 
     async def read(self) -> None:
-        async for line in self.collector.lines():
+        async for line in each_line(self.collector.lines()):
             self.lines[line.task].append(line.line.data)
 
     async def expect(self, task: Task, *numbers: int) -> None:
@@ -296,16 +300,16 @@ async def test_slow_client_loses_no_local_line_when_a_task_is_added(
     monkeypatch.setattr(local.runtime, "logs", cluster.logs)
     node = cluster.manager.membership().node
     *tasks, added = [replace(task, node=node) for task in await cluster.deploy(2)]
-    numbers = range(2 * LINES_MAX)
+    numbers = range(BUFFERED_LINES)
     for task in tasks:
         cluster.write(task, *numbers)
     cluster.write(added, 0)
     async with cluster.collect(tasks, FOLLOW, reads=False) as client:
-        await wait_until(lambda: cluster.lines_read >= LINES_MAX + len(tasks))
+        await wait_until(lambda: cluster.batches_read > BATCHES_MAX)
         client.collector.add([added], FOLLOW)
         await wait_until(lambda: cluster.open_logs == 0)
         last = numbered(numbers[-1])
-        async for line in client.collector.lines():
+        async for line in each_line(client.collector.lines()):
             client.lines[line.task].append(line.line.data)
             if client.lines[added.id] and all(client.lines[it.id][-1:] == last for it in tasks):
                 break
@@ -317,7 +321,7 @@ async def test_slow_client_pauses_the_node_and_releases_its_slot(
 ) -> None:
     monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 1.5)
     (task,) = await cluster.deploy(0)
-    count = 60 * LINES_MAX
+    count = 5 * BUFFERED_LINES
     cluster.write(task, -1, *range(count))
     async with cluster.collect([task], LogOptions(tail=count), reads=False, timeout_s=90) as client:
         await wait_until(lambda: cluster.open_logs == 1)
@@ -338,10 +342,10 @@ async def test_resumed_read_has_time_to_find_its_place_in_a_large_log(
     async def read(_backend: object, _node: str, query: NodeLogQuery, out: LogReceiver) -> None:
         out.opened(0)
         if position := query.tasks[task.id].since_ns:
-            await out.receive(LogEvent(task.id, replace(LINE, written_at_ns=position)))
+            await out.receive([LogEvent(task.id, replace(LINE, written_at_ns=position))])
             await asyncio.sleep(0.01)
         line = replace(LINE, written_at_ns=position + 1) if position < 2 else None
-        await out.receive(LogEvent(task.id, line))
+        await out.receive([LogEvent(task.id, line)])
         await asyncio.Event().wait()  # each turn must still end
 
     monkeypatch.setattr(log_collector, "READ_TIMEOUT_S", 0)
@@ -394,11 +398,11 @@ async def test_stream_without_tasks_ends_at_once(cluster: Cluster) -> None:
 
 def test_long_line_is_truncated() -> None:
     event = LogEvent(TaskId("t"), replace(LINE, data=b"x" * 2 * LINE_BYTES_MAX))
-    line = decode_event_untrusted(msgspec.json.encode(event)).line
+    line = decode_events_untrusted(msgspec.json.encode(event))[0].line
     assert line == replace(LINE, data=b"x" * LINE_BYTES_MAX)
 
 
 @given(st.binary(max_size=100))
 def test_any_event_is_decoded_or_rejected(data: bytes) -> None:
     with contextlib.suppress(UnavailableError):
-        decode_event_untrusted(data)
+        decode_events_untrusted(data)

@@ -15,6 +15,7 @@ from cluster.runtime.base import RunSpec
 from cluster.runtime.shim.log_format import LINE_BYTES_MAX, STDERR, STDOUT
 from cluster.runtime.shim.log_forwarder import SYSLOG_BYTES_MAX, messages
 from cluster.runtime.supervised import SupervisedRuntime
+from tests.support.logs import each_line
 from tests.unit.runtime.harness import Harness
 
 TIME_NS = 86400 * 10**9 + 5000
@@ -84,7 +85,7 @@ def test_syslog_message_has_the_selected_format(style: str, pattern: bytes) -> N
 async def own_log(runtime: SupervisedRuntime, task: RunSpec, until: bytes) -> bytes:
     """Follow a task's log, and return it up to the first line that contains `until`."""
     found: list[bytes] = []
-    async for line in runtime.logs(task.task_id, follow=True, tail=None, since_ns=0):
+    async for line in each_line(runtime.logs(task.task_id, follow=True, tail=None, since_ns=0)):
         found.append(line.data)
         if until in line.data:
             return b"".join(found)
