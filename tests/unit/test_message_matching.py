@@ -18,7 +18,7 @@ EXCEPTIONS = {
     "cluster.client.stack.images.logins": "_ask_helper",
     "cluster.images.error_messages": "_registry_message check_disk_full explain",
     "cluster.images.transfer.archive": "_explain",
-    "cluster.formats.images.tar_file": "open_untrusted",
+    "cluster.formats.images.tar_file": "_archive_errors",
     "cluster.runtime.shim.bundle": "_translated",
     "cluster.volumes.store": "_mounted",
     "dataplane.kernel.host.input_rules": "_nft_chains",

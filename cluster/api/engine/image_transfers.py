@@ -38,6 +38,7 @@ from cluster.api.local_images.pinning import check_archive_tag, check_pullable
 from cluster.api.local_images.tags import publish_pull, publish_tags
 from cluster.api.swarm.registries import api_error_for, registry_auth
 from cluster.formats.engine_api.fields import Fields, Json, decode_object_untrusted
+from cluster.formats.images.archive import digest_of
 from cluster.formats.images.image import (
     DiskFullError,
     ImageError,
@@ -45,7 +46,7 @@ from cluster.formats.images.image import (
     OnProgress,
     Progress,
 )
-from cluster.formats.images.layout import IMAGES_MAX, read_names_untrusted
+from cluster.formats.images.layout import IMAGES_MAX, pin_untrusted, read_names_untrusted
 from cluster.formats.images.reference import Reference
 from cluster.images.staging import Staging
 from cluster.images.threads import in_thread
@@ -93,6 +94,17 @@ class _Named(msgspec.Struct, rename="pascal"):
     names: list[str] = []
     confirmed: bool = False
     """Whether the operator has chosen the names, instead of the archive."""
+    manifest: bytes = b""
+    """The manifest to keep. All of its blobs must be uploaded or stored."""
+    repositories: list[str] = []
+    """The repositories in which the image gets a reference by the digest of `manifest`."""
+
+    def staged(self) -> StagedImage:
+        pinned = pin_untrusted(
+            self.repositories if self.manifest else (), digest_of([self.manifest])
+        )
+        names = read_names_untrusted(self.names)
+        return StagedImage(self.id, names, self.confirmed, self.manifest, pinned)
 
 
 class _Commit(msgspec.Struct, rename="pascal"):
@@ -118,10 +130,11 @@ async def load_images(backend: StoreLocalAndRemote, request: web.Request) -> web
                 report(layer_message("Loading layer", progress.layer))
 
         async with _using(await _create_staging(backend)) as staging:
-            images, layers = await stage_archive(staging, _body(request), backend.images.space)
+            images, layers = await stage_archive(backend.images, staging, _body(request))
             await _load(backend, staging, images, layers, on_progress)
         for image in images:
-            for line in [f": {it.familiar()}" for it in image.names] or [f" ID: {image.id}"]:
+            names = (*image.names, *image.pinned)
+            for line in [f": {it.familiar()}" for it in names] or [f" ID: {image.id}"]:
                 report({"stream": f"Loaded image{line}\n"})
 
     return await stream_progress(backend, request, work)
@@ -145,8 +158,8 @@ async def save_images(backend: StoreLocalAndRemote, request: web.Request) -> web
     with _api_errors():
         async with store.staging.temporary() as staging:
             files = await export.archive_files(store, staging, images)
-            for it in images:
-                emit_image_event(backend, "save", it.image.id)
+            for image_id in dict.fromkeys(it.image.id for it in images):
+                emit_image_event(backend, "save", image_id)
             return await stream(
                 request, "application/x-tar", _with_api_errors(export.tar_stream(files))
             )
@@ -240,10 +253,7 @@ async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
     """
     async with _using(await _find_upload(backend, request)) as staging:
         commit = await _read(request, _Commit)
-        images = [
-            StagedImage(image.id, read_names_untrusted(image.names), image.confirmed)
-            for image in commit.images
-        ]
+        images = [image.staged() for image in commit.images]
         digests = await while_connected(request, _load(backend, staging, images, commit.layers))
     loaded = [{"ID": it.id, "Digest": digest} for it, digest in zip(images, digests, strict=True)]
     return json_response({"Images": loaded})

@@ -178,7 +178,7 @@ def load(*, source: Path, tags: tuple[str, ...], quiet: bool) -> None:
     """Load images from a Docker archive, an OCI archive or an OCI layout.
 
     Sends only the layers that the node does not have. The archive may be compressed with gzip,
-    bzip2 or xz. Services can use a tag only after you name it, with --tag or `image tag`.
+    zstd, bzip2 or xz. Services can use a tag only after you name it, with --tag or `image tag`.
     """
     if source == STANDARD_INPUT and sys.stdin.isatty():
         raise click.UsageError("no archive to load: use --input or redirect standard input")

@@ -4,6 +4,7 @@ Source: OCI image-spec 1.0, "OCI Image Layout".
 """
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 import msgspec
 
@@ -15,25 +16,31 @@ from cluster.model.errors import InvalidArgumentError
 IMAGES_MAX = 256
 """Maximum number of images in one archive or upload, and of names for one image."""
 CHUNK_BYTES = 1024 * 1024
-ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 DOCKER_INDEX = "manifest.json"
 OCI_INDEX = "index.json"
 FULL_NAME = "io.containerd.image.name"
 REF_NAME = "org.opencontainers.image.ref.name"
 """Annotation with a full name (Podman, Buildah) or only a tag (Docker, containerd)."""
+LOCAL_NAME = "io.hivewire.image.local"
+"""Marks a saved local image, which keeps its digest when it is loaded. Services pin that digest.
+
+The value is the repository if the image was saved by digest, and otherwise empty.
+"""
+_ATTACHMENT_MARKS = ("io.containerd.manifest.subject", "vnd.docker.reference.digest")
+"""Annotations of attestations and signatures, which name the image that they belong to."""
 
 
 class _Platform(msgspec.Struct):
     os: str = ""
     architecture: str = ""
+    variant: str = ""
 
 
-class Listed(msgspec.Struct, rename="camel", omit_defaults=True):
+class Listed(msgspec.Struct, rename="camel"):
     """An entry of an OCI index: the descriptor of a manifest or of another index."""
 
     digest: str
-    media_type: str = ""
-    size: int = 0
+    artifact_type: str = ""
     platform: _Platform | None = None
     annotations: dict[str, str] | None = None
 
@@ -45,9 +52,36 @@ class Listed(msgspec.Struct, rename="camel", omit_defaults=True):
         is_tag_only = "/" not in name and ":" not in name
         return () if is_tag_only or "@" in name else read_names_untrusted([name])
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the entry has the annotation `LOCAL_NAME`."""
+        return LOCAL_NAME in (self.annotations or {})
+
+    @property
+    def pinned(self) -> tuple[Reference, ...]:
+        """The reference by digest under which a local image was saved, if any."""
+        repository = (self.annotations or {}).get(LOCAL_NAME)
+        return pin_untrusted([repository] if repository else [], self.digest)
+
+    @property
+    def is_attachment(self) -> bool:
+        """Whether the entry is no image, but an artifact such as an attestation."""
+        return bool(self.artifact_type or (self.annotations or {}).keys() & _ATTACHMENT_MARKS)
+
+    def may_run_on(self, architecture: str) -> bool:
+        """Return whether the entry is for Linux on an architecture, or states no platform."""
+        platform = self.platform
+        return not platform or (platform.os, platform.architecture) == ("linux", architecture)
+
+    @property
+    def variant(self) -> str:
+        """The variant of the CPU architecture, such as `v7`, or empty."""
+        return self.platform.variant if self.platform else ""
+
 
 class _Index(msgspec.Struct):
-    manifests: list[Listed]
+    manifests: list[Listed] | None = None
+    """Docker 25.0 writes null for an image without a name."""
 
 
 def read_index_untrusted(content: bytes, architecture: str) -> list[Listed]:
@@ -56,12 +90,12 @@ def read_index_untrusted(content: bytes, architecture: str) -> list[Listed]:
     Raises:
         ImageError: If the index is malformed or too large.
     """
-    listed = decode_untrusted(content, _Index, "index").manifests
+    listed = decode_untrusted(content, _Index, "index").manifests or []
     if len(listed) > IMAGES_MAX:
         raise ImageError(f"invalid image archive: expected at most {IMAGES_MAX} images")
     if not all(is_digest(it.digest) for it in listed):
         raise ImageError("invalid image archive: expected only sha256 digests")
-    return [it for it in listed if it.platform in (None, _Platform("linux", architecture))]
+    return [it for it in listed if it.may_run_on(architecture)]
 
 
 def decode_untrusted[T](content: bytes, kind: type[T], what: str) -> T:
@@ -96,6 +130,15 @@ def read_names_untrusted(names: Iterable[str]) -> tuple[Reference, ...]:
         if len(references) > IMAGES_MAX:
             raise ImageError(f"invalid image: expected at most {IMAGES_MAX} names")
     return tuple(references)
+
+
+def pin_untrusted(repositories: Iterable[str], digest: str) -> tuple[Reference, ...]:
+    """Return the references to a manifest, whose digest the caller verifies, in some repositories.
+
+    Raises:
+        ImageError: If a repository is invalid, or there are too many.
+    """
+    return tuple(replace(it, tag="", digest=digest) for it in read_names_untrusted(repositories))
 
 
 def blob_name(digest: str) -> str:

@@ -1,20 +1,15 @@
-"""Lists and decompresses an untrusted image archive within bounds, on the node and in the client.
+"""Decompresses and lists an untrusted image archive within bounds, on the node and in the client.
 
 It imports everything at the top, because `extractor` can import nothing once it is confined.
 """
-# ruff: noqa: PTH123
 
-import bz2  # noqa: F401
 import contextlib
-import gzip  # noqa: F401
-import lzma  # tarfile would import all three on demand
+import io
 import posixpath
 import tarfile
-import zlib
-from collections.abc import Generator, Iterator, Mapping
-from typing import ClassVar
+from collections.abc import Generator, Iterator
 
-from cluster.linux.free_space import check_space
+from cluster.formats.images.compression import DECOMPRESSION_ERRORS, decompressed
 from cluster.linux.tar_header import BoundedHeader
 
 ENTRIES_MAX = 20_000
@@ -22,22 +17,19 @@ EXPANSION_MAX = 200
 """Limit on the ratio of an archive's size to its compressed size. Real images have less than 10."""
 EXPANSION_FREE_BYTES = 256 * 1024**2
 """Size up to which an archive may have any compression ratio."""
+LINKS_MAX = 40
+"""Maximum length of a chain of links, as in Linux."""
 TRUNCATED = "unexpected end of file: the archive is truncated"
 TOO_LARGE = "it expands to too many times its size: if you trust it, decompress it first"
 _NAME_CHARS_SHOWN = 255
 _CHUNK_BYTES = 1024 * 1024
 
+type Listing = dict[str, tuple[int, int]]
+"""The offset and the size in bytes of each file in an archive, by its normalized name."""
+
 
 class ArchiveError(ValueError):
     """An archive or a layout is malformed, or exceeds a limit."""
-
-
-class _TarFile(tarfile.TarFile):
-    """Does not detect zstd, which only skopeo parses, in its sandbox."""
-
-    OPEN_METH: ClassVar[Mapping[str, str]] = {
-        name: method for name, method in tarfile.TarFile.OPEN_METH.items() if name != "zst"
-    }
 
 
 def expanded_bytes_max(size_bytes: int) -> int:
@@ -45,53 +37,53 @@ def expanded_bytes_max(size_bytes: int) -> int:
     return EXPANSION_FREE_BYTES + EXPANSION_MAX * size_bytes
 
 
-@contextlib.contextmanager
-def open_untrusted(path: str) -> Generator[tuple[tarfile.TarFile, bool]]:
-    """Yield an archive, and whether it is compressed with gzip, bzip2 or xz.
+def decompress(file: io.BufferedReader, size_bytes_max: int) -> Iterator[bytes]:
+    """Yield the uncompressed content of a file.
 
     Raises:
-        ArchiveError: If the archive turns out to be invalid, also during the block.
-        OSError: If a system call fails.
-    """
-    try:
-        with open(path, "rb") as raw, _TarFile.open(fileobj=raw, tarinfo=BoundedHeader) as archive:
-            yield archive, archive.fileobj is not raw
-    except EOFError:
-        raise ArchiveError(TRUNCATED) from None
-    except tarfile.ReadError as error:
-        reason = TRUNCATED if "end of data" in str(error) else "not a tar archive, or truncated"
-        raise ArchiveError(reason) from None
-    except (
-        ValueError, IndexError, OverflowError, RecursionError, OSError,
-        tarfile.TarError, zlib.error, lzma.LZMAError,
-    ) as error:  # fmt: skip
-        if isinstance(error, OSError) and error.errno:
-            raise
-        raise ArchiveError(str(error)) from None
-
-
-def members(archive: tarfile.TarFile, size_bytes_max: int) -> Iterator[tuple[str, tarfile.TarInfo]]:
-    """Yield each member with its normalized name.
-
-    Raises:
-        ArchiveError: If a path leads outside, or there are too many members or bytes.
+        ArchiveError: If it is damaged, or exceeds `size_bytes_max`.
     """
     size_bytes = 0
-    for number, member in enumerate(archive):
-        if number >= ENTRIES_MAX:
-            raise ArchiveError(f"expected at most {ENTRIES_MAX} entries")
-        name = inside(member.name)
-        link_target(name, member)
-        yield name, member
-        size_bytes += abs(member.size)
-        if size_bytes > size_bytes_max:
-            raise ArchiveError(TOO_LARGE)
+    with _archive_errors():
+        content = decompressed(file)
+        while chunk := content.read(_CHUNK_BYTES):
+            size_bytes += len(chunk)
+            if size_bytes > size_bytes_max:
+                raise ArchiveError(TOO_LARGE)
+            yield chunk
 
 
-def link_target(name: str, member: tarfile.TarInfo) -> str:
-    """Return the name of the member that a link refers to. See `inside` for the error."""
-    base = posixpath.dirname(name) if member.issym() else ""
-    return inside(posixpath.join(base, member.linkname))
+def list_files(file: io.BufferedReader) -> Listing:
+    """Return the regular files of an uncompressed archive, and the links that lead to them.
+
+    Raises:
+        ArchiveError: If it is invalid, a path leads outside, or it has too many members.
+    """
+    members: dict[str, tarfile.TarInfo] = {}
+    links: dict[str, str] = {}
+    with _archive_errors(), tarfile.open(fileobj=file, mode="r:", tarinfo=BoundedHeader) as archive:
+        for number, member in enumerate(archive):
+            if number >= ENTRIES_MAX:
+                raise ArchiveError(f"expected at most {ENTRIES_MAX} entries")
+            name = inside(member.name)
+            if member.issparse():
+                raise ArchiveError("it has a sparse file: create it without `tar --sparse`")
+            members[name] = member
+            links.pop(name, None)
+            if member.issym() or member.islnk():  # Docker links the layers that occur twice
+                base = posixpath.dirname(name) if member.issym() else ""
+                links[name] = inside(posixpath.join(base, member.linkname))
+    return {
+        name: (target.offset_data, target.size)
+        for name in members
+        if (target := members.get(_follow(name, links))) and target.isreg() and target.size >= 0
+    }
+
+
+def _follow(name: str, links: dict[str, str]) -> str:
+    for _ in range(LINKS_MAX):
+        name = links.get(name, name)
+    return name
 
 
 def inside(path: str) -> str:
@@ -104,17 +96,20 @@ def inside(path: str) -> str:
     return name
 
 
-def decompress(archive: tarfile.TarFile, path: str, size_bytes_max: int) -> None:
-    """Write the uncompressed archive to the new file `path`.
-
-    Raises:
-        ArchiveError: If it exceeds `size_bytes_max`.
-        OSError: If the disk is nearly full.
-    """
-    archive.fileobj.seek(0)
-    with open(path, "xb") as file:
-        while chunk := archive.fileobj.read(_CHUNK_BYTES):
-            check_space(path)
-            if file.tell() + len(chunk) > size_bytes_max:
-                raise ArchiveError(TOO_LARGE)
-            file.write(chunk)
+@contextlib.contextmanager
+def _archive_errors() -> Generator[None]:
+    """Turn the errors of the parsers into ArchiveError, but not those of system calls."""
+    try:
+        yield
+    except EOFError:
+        raise ArchiveError(TRUNCATED) from None
+    except tarfile.ReadError as error:
+        reason = TRUNCATED if "end of data" in str(error) else "not a tar archive, or truncated"
+        raise ArchiveError(reason) from None
+    except (
+        ValueError, IndexError, OverflowError, RecursionError,
+        tarfile.TarError, *DECOMPRESSION_ERRORS,
+    ) as error:  # fmt: skip
+        if isinstance(error, OSError) and error.errno:
+            raise
+        raise ArchiveError(str(error)) from None

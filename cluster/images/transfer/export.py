@@ -4,7 +4,6 @@ The blobs are staged first, so that removing an image does not disturb a transfe
 """
 
 import contextlib
-import hashlib
 import tarfile
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,12 +16,16 @@ from cluster.formats.images.layout import (
     CHUNK_BYTES,
     DOCKER_INDEX,
     FULL_NAME,
+    LOCAL_NAME,
     OCI_INDEX,
     REF_NAME,
     blob_name,
 )
-from cluster.formats.images.manifest import IMAGE_TYPE
-from cluster.formats.images.reference import Reference, parse_reference
+from cluster.formats.images.manifest import (
+    read_manifest_or_index_untrusted,
+    read_manifest_untrusted,
+)
+from cluster.formats.images.reference import UNNAMED, Reference, parse_reference
 from cluster.images.catalog import Entry
 from cluster.images.inventory import StoredImage, find
 from cluster.images.staging import Staging
@@ -34,10 +37,11 @@ from cluster.model.errors import InvalidArgumentError
 
 @dataclass(frozen=True, slots=True)
 class Selected:
-    """An image to save, with the tags that the archive gives it."""
+    """An image to save, with the name that the user gave for it."""
 
     image: StoredImage
-    tags: tuple[Reference, ...]
+    entry: Entry | None
+    """The catalog entry of that tag or digest, or None for an ID."""
 
 
 def select(images: Sequence[StoredImage], names: Sequence[str]) -> list[Selected]:
@@ -49,13 +53,22 @@ def select(images: Sequence[StoredImage], names: Sequence[str]) -> list[Selected
         NotFoundError: If a name matches no image.
         InvalidArgumentError: If an ID prefix matches several images.
     """
-    selected: dict[str, Selected] = {}
+    selected: dict[tuple[str, str], Selected] = {}
     for name in names:
-        tagged = [Selected(it, (tag,)) for it in images for tag in it.tags if selects(name, tag)]
-        for found in tagged or [Selected(find(images, name), ())]:
-            tags = (*selected.get(found.image.id, found).tags, *found.tags)
-            selected[found.image.id] = replace(found, tags=tuple(dict.fromkeys(tags)))
+        tagged = [
+            Selected(image, entry)
+            for image in images
+            for entry in image.names
+            if selects(name, entry.reference)
+        ]
+        for found in tagged or [_untagged(find(images, name), name)]:
+            selected[found.image.id, found.entry.name if found.entry else ""] = found
     return list(selected.values())
+
+
+def _untagged(image: StoredImage, name: str) -> Selected:
+    pinned = parse_reference(name).pinned if "@" in name else None
+    return Selected(image, next((it for it in image.names if it.reference == pinned), None))
 
 
 def selects(name: str, tag: Reference) -> bool:
@@ -79,36 +92,52 @@ async def archive_files(
         ImageError: If the store no longer has the layer archives of an image.
     """
     files: dict[str, bytes | Path] = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
-    docker_index: list[object] = []
+    docker_index: dict[str, dict[str, object]] = {}
     oci_index: list[object] = []
+    tags: dict[str, list[str]] = {}
     for selected in images:
-        layers, manifest = await in_thread(_prepare, store, staging, selected.image)
-        digest = f"sha256:{hashlib.sha256(manifest).hexdigest()}"
-        files |= {blob_name(it): staging.path(it) for it in (selected.image.id, *layers)}
-        files[blob_name(digest)] = manifest
-        listed = {"mediaType": IMAGE_TYPE, "digest": digest, "size": len(manifest)}
-        named = [{FULL_NAME: str(tag), REF_NAME: tag.tag} for tag in selected.tags]
-        oci_index += [{**listed, "annotations": it} for it in named] or [listed]
-        docker_index.append(
-            {
-                "Config": blob_name(selected.image.id),
-                "RepoTags": [tag.familiar() for tag in selected.tags] or None,
-                "Layers": list(map(blob_name, layers)),
-            }
-        )
+        image_id = selected.image.id
+        entry, manifest = await in_thread(_prepare, store, staging, selected)
+        layers = read_manifest_untrusted(manifest).layers
+        described = read_manifest_or_index_untrusted(manifest)
+        files |= {blob_name(it): staging.path(it) for it in (image_id, *layers)}
+        files[blob_name(described.digest)] = manifest
+        name = selected.entry.reference if selected.entry else UNNAMED
+        annotations: dict[str, str] = {}
+        if selected.entry and name.tag:
+            annotations = {FULL_NAME: str(name), REF_NAME: name.tag}
+            tags.setdefault(image_id, []).append(name.familiar())
+        if entry.is_local:
+            is_pinned = name.digest == described.digest and name.repository != UNNAMED.repository
+            annotations[LOCAL_NAME] = name.repository if is_pinned else ""
+        listed = {
+            "mediaType": described.media_type,
+            "digest": described.digest,
+            "size": len(manifest),
+        }
+        oci_index.append({**listed, "annotations": annotations} if annotations else listed)
+        docker_index[image_id] = {
+            "Config": blob_name(image_id),
+            "RepoTags": tags.get(image_id),
+            "Layers": list(map(blob_name, layers)),
+        }
     return {
         **dict(sorted(files.items())),
         OCI_INDEX: msgspec.json.encode({"schemaVersion": 2, "manifests": oci_index}),
-        DOCKER_INDEX: msgspec.json.encode(docker_index),
+        DOCKER_INDEX: msgspec.json.encode(list(docker_index.values())),
     }
 
 
-def _prepare(
-    store: ImageStore, staging: Staging, image: StoredImage
-) -> tuple[Sequence[str], bytes]:
-    """Stage the blobs of one image, and return the digests of its layers and an OCI manifest."""
-    layers = store.manifest(_stage(store, staging, image.names).manifest).layers
-    return layers, oci_manifest(staging, image.id, layers)
+def _prepare(store: ImageStore, staging: Staging, selected: Selected) -> tuple[Entry, bytes]:
+    """Stage the blobs of one image, and return the entry that lists them and a manifest.
+
+    A local image keeps its manifest. A pulled one gets an OCI manifest, which every tool reads.
+    """
+    entries = sorted(selected.image.names, key=lambda it: it != selected.entry)
+    entry = _stage(store, staging, entries)
+    if entry.is_local:
+        return entry, store.read_blob(entry.manifest)
+    return entry, oci_manifest(staging, entry.config, store.manifest(entry.manifest).layers)
 
 
 async def tar_stream(files: Mapping[str, bytes | Path]) -> AsyncIterator[bytes]:

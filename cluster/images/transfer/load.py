@@ -3,6 +3,9 @@
 Layers are identified by diff ID, so a layer that the store has is used however it was compressed.
 The sender's manifest would name other blobs, so the node writes its own. An image that is already
 stored keeps its manifest, and therefore its digest: loading it again restarts no service.
+
+The exception is a local image that a node has saved. It brings its manifest, because services and
+stack archives refer to it by that digest.
 """
 
 import contextlib
@@ -13,14 +16,15 @@ from functools import partial
 
 import msgspec
 
+from cluster.formats.images.archive import Slice
+from cluster.formats.images.compression import Compression
 from cluster.formats.images.image import ImageError, OnProgress
-from cluster.formats.images.layer_archive import GZIP_MAGIC
-from cluster.formats.images.layout import ZSTD_MAGIC
 from cluster.formats.images.manifest import (
     IMAGE_TYPE,
     MANIFEST_BYTES_MAX,
     ImageDescription,
     read_description_untrusted,
+    read_manifest_untrusted,
 )
 from cluster.formats.images.reference import Reference
 from cluster.images.catalog import Entry
@@ -31,6 +35,7 @@ from cluster.model.node import go_architecture
 
 _CONFIG_TYPE = "application/vnd.oci.image.config.v1+json"
 _LAYER_TYPE = "application/vnd.oci.image.layer.v1.tar"
+_SUFFIXES: Mapping[Compression | None, str] = {Compression.GZIP: "+gzip", Compression.ZSTD: "+zstd"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +46,10 @@ class StagedImage:
     names: tuple[Reference, ...]
     is_confirmed: bool = False
     """Whether the operator has chosen the names, instead of the archive."""
+    manifest: bytes = b""
+    """The untrusted manifest that the image keeps, or empty if the node chooses one."""
+    pinned: tuple[Reference, ...] = ()
+    """Further names, which have the digest of `manifest` and no tag."""
 
 
 def own_architecture() -> str:
@@ -102,10 +111,11 @@ async def load(
         entries = _complete_entries(store)
         return [
             NewImage(
-                _stored_manifest(store, staging, [it for it in entries if it.config == image.id])
+                _kept_manifest(staging, image)
+                or _stored_manifest(store, staging, [it for it in entries if it.config == image.id])
                 or _new_manifest(staging, image.id, blobs),
-                image.names,
-                is_unconfirmed=bool(image.names) and not image.is_confirmed,
+                (*image.names, *image.pinned),
+                is_unconfirmed=bool(image.names or image.pinned) and not image.is_confirmed,
             )
             for image in images
         ]
@@ -132,11 +142,7 @@ def oci_manifest(staging: Staging, config: str, layers: Sequence[str]) -> bytes:
 
 
 def _layer_type(staging: Staging, digest: str) -> str:
-    with staging.path(digest).open("rb") as file:
-        start = file.read(len(ZSTD_MAGIC))
-    if start.startswith(GZIP_MAGIC):
-        return f"{_LAYER_TYPE}+gzip"
-    return f"{_LAYER_TYPE}+zstd" if start == ZSTD_MAGIC else _LAYER_TYPE
+    return _LAYER_TYPE + _SUFFIXES.get(Slice.whole(staging.path(digest)).compression(), "")
 
 
 def _complete_entries(store: ImageStore) -> list[Entry]:
@@ -144,6 +150,15 @@ def _complete_entries(store: ImageStore) -> list[Entry]:
     entries = sorted((it for it, _ in store.catalog.entries()), key=lambda it: it.is_local)
     unique = {entry.manifest: entry for entry in entries}.values()
     return sorted(filter(store.image, unique), key=lambda it: (not it.is_local, it.manifest))
+
+
+def _kept_manifest(staging: Staging, image: StagedImage) -> str:
+    """Stage the manifest that an image brings, and return its digest, or "" if it has none."""
+    if not image.manifest:
+        return ""
+    if read_manifest_untrusted(image.manifest).config != image.id:
+        raise ImageError(f"invalid image {image.id}: its manifest lists another configuration")
+    return staging.put(image.manifest)
 
 
 def _stored_manifest(store: ImageStore, staging: Staging, entries: Sequence[Entry]) -> str:

@@ -25,7 +25,7 @@ async def load_archive(store: ImageStore, content: bytes) -> list[StagedImage]:
         yield content
 
     async with store.staging.temporary() as staging:
-        images, layers = await stage_archive(staging, chunks(), store.space)
+        images, layers = await stage_archive(store, staging, chunks())
         await load(store, staging, images, layers)
     return images
 

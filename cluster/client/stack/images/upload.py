@@ -5,7 +5,6 @@ side of the protocol is in `cluster.api.engine.image_transfers`.
 """
 
 import base64
-import gzip
 import hashlib
 import tempfile
 import time
@@ -16,24 +15,27 @@ from pathlib import Path
 
 from cluster.client.connection.api import Client
 from cluster.client.errors import CliError
-from cluster.client.stack.images.image_source import (
+from cluster.client.stack.images.image_source import decompress, open_source, write_file
+from cluster.client.terminal.output import Bar, DrawBars, echo, progress_display, short
+from cluster.formats.images.archive import (
+    STORED_COMPRESSIONS,
     Files,
     Slice,
     SourceImage,
+    check_blob,
+    compress,
+    digest_of,
     find_file,
-    open_source,
     read_images,
 )
-from cluster.client.terminal.output import Bar, DrawBars, echo, progress_display, short
 from cluster.formats.images.image import ImageError
-from cluster.formats.images.layer_archive import GZIP_MAGIC
-from cluster.formats.images.layout import ZSTD_MAGIC, blob_name, read_names_untrusted
+from cluster.formats.images.layout import read_names_untrusted
 from cluster.formats.images.tar_file import ArchiveError
 from cluster.model.syntax.units import human_size
 
-GZIP_LEVEL = 1
-"""The fastest level. The default takes three times as long, for layers that are 10% smaller."""
 REDRAW_S = 0.1
+_ARCHIVE = "archive"
+"""The label of the progress bar for the steps that concern all layers."""
 _UPLOADS = "/hivewire/image-uploads"
 
 
@@ -74,9 +76,10 @@ def upload_images(
             progress_display(quiet=quiet) as draw,
         ):
             scratch = Path(directory)
-            files = open_source(source, scratch)
+            display = _Display(draw, is_quiet=quiet)
+            files = open_source(source, scratch, display.show_reading)
             images = _read_images(files, architecture, names)
-            upload = _Upload(daemon, files, scratch, _Display(draw, is_quiet=quiet))
+            upload = _Upload(daemon, files, scratch, display)
             return upload.run(images, is_confirmed=bool(names))
     except ArchiveError as error:
         raise CliError(f"invalid image archive: {error}") from None
@@ -113,10 +116,19 @@ class _Display:
         self._drawn_at = 0.0
 
     def show(self, layer: str, status: str, done_bytes: int = 0, total_bytes: int = 0) -> None:
-        self._bars[layer] = (_label(layer), done_bytes, total_bytes, status)
+        label = layer if layer == _ARCHIVE else _label(layer)
+        self._bars[layer] = (label, done_bytes, total_bytes, status)
         if self._draw and time.monotonic() > self._drawn_at + REDRAW_S:
             self._draw(list(self._bars.values()))
             self._drawn_at = time.monotonic()
+
+    def show_reading(self, done_bytes: int) -> None:
+        self.show(_ARCHIVE, f"Reading {human_size(done_bytes)}")
+
+    def show_step(self, status: str, *, is_done: bool = False) -> None:
+        """Show at once what happens to the archive as a whole."""
+        self._drawn_at = 0.0
+        self.show(_ARCHIVE, status, int(is_done), int(is_done))
 
     def finish(self, layer: str, status: str) -> None:
         self._drawn_at = 0.0
@@ -150,22 +162,21 @@ class _Upload:
         started = self.daemon.post(_UPLOADS, body={"Configs": configs})
         path = f"{_UPLOADS}/{started.text('ID')}"
         blobs = started.fields("Layers")
-        layers = dict(layer for image in images for layer in image.layers)
-        names = {image.id: tuple(it.familiar() for it in image.names) for image in images}
         sent_bytes: dict[str, int] = {}
         try:
-            for layer in layers:
+            self.display.show_step("Sending")
+            for layer in blobs:
                 self.display.show(layer, "Waiting")
-            for layer, name in layers.items():
-                if blobs.get(layer):
-                    self.display.finish(layer, "Layer already exists")
+            for layer, name, kept in _layers(images):
+                if blobs.get(layer) and kept in ("", blobs[layer]):
+                    if layer not in sent_bytes:
+                        self.display.finish(layer, "Layer already exists")
                 else:
-                    blobs[layer], sent_bytes[layer] = self._send(path, layer, name)
-            named = [
-                {"ID": image, "Names": tags, "Confirmed": is_confirmed}
-                for image, tags in names.items()
-            ]
+                    blobs[layer], sent_bytes[layer] = self._send(path, layer, name, kept)
+            named = [_named(image, is_confirmed=is_confirmed) for image in images]
+            self.display.show_step("Verifying and unpacking")
             stored = self.daemon.post(f"{path}/commit", body={"Images": named, "Layers": blobs})
+            self.display.show_step("Stored", is_done=True)
         except BaseException:
             with suppress(CliError):  # the node has deleted it already, or does so later
                 self.daemon.delete(path)
@@ -176,19 +187,18 @@ class _Upload:
             sent = tuple(layer for layer in sent_bytes if layer in diff_ids)
             size_bytes = sum(sent_bytes[layer] for layer in sent)
             digest = result.text("Digest")
-            uploaded.append(Uploaded(image.id, digest, names[image.id], diff_ids, sent, size_bytes))
+            names = tuple(it.familiar() for it in (*image.names, *image.pinned))
+            uploaded.append(Uploaded(image.id, digest, names, diff_ids, sent, size_bytes))
         return uploaded
 
-    def _send(self, path: str, layer: str, name: str) -> tuple[str, int]:
-        """Send one layer, compressed, and return the digest and the size of the blob."""
+    def _send(self, path: str, layer: str, name: str, kept: str) -> tuple[str, int]:
+        """Send one layer, compressed unless its blob is `kept`, and return its digest and size."""
         file = find_file(self.files, name)
-        if file.start(len(ZSTD_MAGIC)).startswith((GZIP_MAGIC, ZSTD_MAGIC)):
-            digest = _digest(self.display.track(layer, "Verifying", file))
-            if name.startswith("blobs/sha256/") and name != blob_name(digest):
-                raise ArchiveError(f"{name} is corrupt: its content has digest {digest}")
+        if kept or file.compression() in STORED_COMPRESSIONS:
+            digest = digest_of(self.display.track(layer, "Verifying", file))
+            check_blob(name, digest)
         else:
-            file = _compress(self.display.track(layer, "Compressing", file), self.scratch / "layer")
-            digest = _digest(file.chunks())
+            file, digest = self._compress(layer, file)
         self.daemon.request(
             "PUT",
             f"{path}/blobs/{digest}",
@@ -198,17 +208,36 @@ class _Upload:
         self.display.finish(layer, f"Uploaded {human_size(file.size_bytes)}")
         return digest, file.size_bytes
 
+    def _compress(self, layer: str, file: Slice) -> tuple[Slice, str]:
+        """Write the blob for a layer, and return it with its digest."""
+        if file.compression():
+            packed = write_file(file.chunks(), self.scratch / "layer")
+            file = decompress(packed.path, self.scratch / "plain-layer", self.display.show_reading)
+        content = hashlib.sha256()
 
-def _compress(chunks: Iterable[bytes], path: Path) -> Slice:
-    # Without a name and a time in the header, the same layer always becomes the same blob.
-    with path.open("wb") as file, gzip.GzipFile("", "wb", GZIP_LEVEL, file, mtime=0) as compressed:
-        for chunk in chunks:
-            compressed.write(chunk)
-    return Slice.whole(path)
+        def hashed() -> Iterator[bytes]:
+            for chunk in compress(self.display.track(layer, "Compressing", file)):
+                content.update(chunk)
+                yield chunk
+
+        return write_file(hashed(), self.scratch / "layer"), f"sha256:{content.hexdigest()}"
 
 
-def _digest(chunks: Iterable[bytes]) -> str:
-    content = hashlib.sha256()
-    for chunk in chunks:
-        content.update(chunk)
-    return f"sha256:{content.hexdigest()}"
+def _layers(images: Sequence[SourceImage]) -> Iterable[tuple[str, str, str]]:
+    """Return each layer's diff ID, its file name, and the digest that its blob must keep, or ""."""
+    layers: dict[tuple[str, str], str] = {}
+    for image in images:
+        blobs = image.kept_blobs or [""] * len(image.layers)
+        for (layer, name), kept in zip(image.layers, blobs, strict=True):
+            layers.setdefault((layer, kept), name)
+    return [(layer, name, kept) for (layer, kept), name in layers.items()]
+
+
+def _named(image: SourceImage, *, is_confirmed: bool) -> dict[str, object]:
+    return {
+        "ID": image.id,
+        "Names": [it.familiar() for it in image.names],
+        "Confirmed": is_confirmed,
+        "Manifest": base64.b64encode(image.manifest).decode(),
+        "Repositories": [it.repository for it in image.pinned],
+    }

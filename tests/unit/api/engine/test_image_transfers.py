@@ -133,7 +133,7 @@ async def test_rejected_archive_leaves_nothing_behind(
         ("invalid path", archive([Entry("x", kind=tarfile.LNKTYPE, link=str(canary))])),
         ("is corrupt", archive([*oci[:-2], Entry(oci[-2].name, TOP.blob), oci[-1]])),
         ("is missing", archive([WEB[0], WEB[3]])),
-        ("no space left", archive([Entry("x", pax={"size": str(2**30)})])),
+        ("truncated", archive([Entry("x", pax={"size": str(2**30)})])),
         ("'linux/s390x'", archive(docker_entries((["web:1"], [BASE]), architecture="s390x"))),
         ("invalid diff ID", archive(docker_entries((["good:1"], [BASE]), (["bad:1"], [forged])))),
     ]
