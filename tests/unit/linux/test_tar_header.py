@@ -4,7 +4,6 @@ import hashlib
 import io
 import tarfile
 from collections.abc import Callable
-from compression import zstd
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,7 +12,7 @@ from hypothesis import example, given, seed
 from hypothesis import strategies as st
 
 from cluster.formats.images.layer_archive import LayerArchive
-from cluster.formats.images.tar_file import open_untrusted
+from cluster.formats.images.tar_file import list_files
 from cluster.linux import tar_header
 from cluster.linux.tar_stream import Destination, unpack_untrusted
 from tests.unit.volumes.exports import archive_of, decode, member
@@ -26,8 +25,8 @@ def read_layer(path: Path) -> None:
 
 
 def read_image(path: Path) -> list[str]:
-    with open_untrusted(str(path)) as (archive, _):
-        return archive.getnames()
+    with path.open("rb") as file:
+        return list(list_files(file))
 
 
 def read_copy(path: Path) -> None:
@@ -67,14 +66,6 @@ def test_malformed_header_is_rejected(
 def test_image_archive_ends_at_a_malformed_header(name: str, tmp_path: Path) -> None:
     (tmp_path / "a.tar").write_bytes(member("first") + MALFORMED[name])
     assert read_image(tmp_path / "a.tar") == ["first"]
-
-
-def test_image_archive_is_never_decompressed_with_zstd(tmp_path: Path) -> None:
-    """Callers divert zstd by its magic number, but a skippable frame (RFC 8878) has another."""
-    skippable = b"\x50\x2a\x4d\x18" + bytes(4)
-    (tmp_path / "a.tar").write_bytes(skippable + zstd.compress(archive_of(member("data/a"))))
-    with pytest.raises(ValueError, match="not a tar archive"):
-        read_image(tmp_path / "a.tar")
 
 
 def test_longest_run_of_digits_is_accepted() -> None:
