@@ -5,12 +5,13 @@ reject the absolute symlinks that are common in containers.
 
 Invariant: `unpack_untrusted` changes nothing outside its boundary, whatever the stream contains.
 """
+# ruff: noqa: PTH101, PTH112, PTH115, PTH208 - a `Path` costs as much as a small file's system calls
 
 import errno
 import os
 import stat
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
@@ -77,23 +78,23 @@ class _Placer:
 
     def __init__(self, destination: Destination) -> None:
         self._destination = destination
-        self._parents: dict[str, Path] = {}
+        self._parents: dict[str, str] = {}
         """The resolved parent of the previous entry, by its name, if that was a regular file."""
 
-    def place(self, entry: tarfile.TarInfo) -> Path:
+    def place(self, entry: tarfile.TarInfo) -> str:
         """Return the path of an entry, and create the missing parents of a file or link."""
         directory, _, name = entry.name.rpartition("/")
         is_file = entry.isreg() and name not in ("", ".", "..")
         if is_file and directory in self._parents:
-            return self._parents[directory] / name
+            return f"{self._parents[directory]}/{name}"
         self._parents.clear()
         path = self._destination.place(entry.name)
         if entry.isreg() or entry.issym() or entry.islnk():
             path.parent.mkdir(parents=True, exist_ok=True)
         is_below_top = PurePosixPath(directory.lstrip("/")).is_relative_to(self._destination.top)
         if is_file and is_below_top and path.parent.is_relative_to(self._destination.boundary):
-            self._parents[directory] = path.parent
-        return path
+            self._parents[directory] = str(path.parent).rstrip("/")
+        return str(path)
 
 
 def top_of(path: str) -> str:
@@ -144,7 +145,7 @@ def _add(
     entry.uid = status.st_uid
     entry.gid = status.st_gid
     entry.mtime = status[stat.ST_MTIME]
-    entry.linkname = os.readlink(path) if entry.issym() else links.get(inode, "")  # noqa: PTH115
+    entry.linkname = os.readlink(path) if entry.issym() else links.get(inode, "")
     if entry.isreg():
         entry.size = status.st_size
         with open(path, "rb", buffering=0, opener=open_regular) as content:
@@ -157,7 +158,7 @@ def _add(
         stream.write(encode_header(entry))
     if not entry.isdir() or os.path.realpath(path) in ("/proc", "/sys"):
         return []
-    children = sorted(os.listdir(path), reverse=True)  # noqa: PTH208
+    children = sorted(os.listdir(path), reverse=True)
     return [(f"{path.rstrip('/')}/{it}", f"{name}/{it}") for it in children]
 
 
@@ -178,7 +179,7 @@ def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
         OSError: If the stream is malformed or an entry cannot be created. Earlier entries remain.
             A file is replaced only by a complete one.
     """
-    directories: list[tuple[Path, tarfile.TarInfo]] = []
+    directories: list[tuple[str, tarfile.TarInfo]] = []
     placer = _Placer(destination)
     try:
         with tarfile.open(
@@ -186,29 +187,50 @@ def unpack_untrusted(stream: IO[bytes], destination: Destination) -> None:
         ) as archive:
             for entry in archive:
                 path = placer.place(entry)
-                if entry.isdir() and not path.is_dir():
-                    path.mkdir(0o700, parents=True)
+                if entry.isdir() and not os.path.isdir(path):
+                    Path(path).mkdir(0o700, parents=True)
                     directories.append((path, entry))
-                elif entry.isreg() or entry.issym() or entry.islnk():
-                    _make(archive, entry, path, destination)
+                elif entry.isreg():
+                    _write_file(archive, entry, path, destination)
+                elif entry.issym() or entry.islnk():
+                    _link(entry, Path(path), destination)
         for path, entry in reversed(directories):  # done last, because directories may be read-only
             _set_attributes(path, entry, destination)
     except (tarfile.TarError, EOFError, ValueError, OverflowError) as error:
         raise OSError(errno.EINVAL, f"invalid tar archive: {error}") from error
 
 
-def _make(
-    archive: tarfile.TarFile, entry: tarfile.TarInfo, path: Path, destination: Destination
+def _write_file(
+    archive: tarfile.TarFile, entry: tarfile.TarInfo, path: str, destination: Destination
 ) -> None:
-    if entry.isreg():
-        # The data follows the header. Only a sparse file needs tarfile to fill in its holes.
-        content = archive.extractfile(entry) if entry.issparse() else archive.fileobj
-        with replacing(path) as file:
-            file.writelines(_pieces(cast("IO[bytes]", content), entry.size))
-    else:
-        _link(entry, path, destination)
-    if not entry.islnk():  # a hard link shares the attributes of its target
-        _set_attributes(path, entry, destination)
+    # The data follows the header. Only a sparse file needs tarfile to fill in its holes.
+    content = archive.extractfile(entry) if entry.issparse() else archive.fileobj
+    pieces: Iterable[bytes] = _pieces(cast("IO[bytes]", content), entry.size)
+    if entry.size <= PIECE_BYTES:
+        pieces = list(pieces)
+        with suppress(FileExistsError):
+            _create(b"".join(pieces), entry, path, destination)
+            return
+    with replacing(Path(path)) as file:
+        file.writelines(pieces)
+    _set_attributes(path, entry, destination)
+
+
+def _create(data: bytes, entry: tarfile.TarInfo, path: str, destination: Destination) -> None:
+    """Create a new file whose data has arrived. A temporary name would double the cost."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        try:
+            while data:
+                data = data[os.write(descriptor, data) :]
+            _set_attributes(descriptor, entry, destination)
+        finally:
+            os.close(descriptor)
+    except BaseException as error:
+        Path(path).unlink()
+        if isinstance(error, OSError):
+            error.filename = path
+        raise
 
 
 def _link(entry: tarfile.TarInfo, path: Path, destination: Destination) -> None:
@@ -222,12 +244,15 @@ def _link(entry: tarfile.TarInfo, path: Path, destination: Destination) -> None:
     except OSError as error:  # its `filename` may be the link's target
         message = f"failed to link to {entry.linkname!r}: {error.strerror}"
         raise OSError(error.errno, message, str(path)) from error
+    if entry.issym():  # a hard link shares the attributes of its target
+        _set_attributes(str(path), entry, destination)
 
 
-def _set_attributes(path: Path, entry: tarfile.TarInfo, destination: Destination) -> None:
+def _set_attributes(file: str | int, entry: tarfile.TarInfo, destination: Destination) -> None:
+    is_open = isinstance(file, int)  # `follow_symlinks=False` is invalid for a descriptor
     if destination.owner is not None:
         with suppress(OSError):  # most IDs are not mapped on a rootless node
-            os.lchown(path, *destination.owner(entry))
+            os.chown(file, *destination.owner(entry), follow_symlinks=is_open)
     if not entry.issym():
-        path.chmod(entry.mode & (0o777 if destination.owner is None else 0o7777))
-    os.utime(path, (entry.mtime, entry.mtime), follow_symlinks=False)
+        os.chmod(file, entry.mode & (0o777 if destination.owner is None else 0o7777))
+    os.utime(file, (entry.mtime, entry.mtime), follow_symlinks=is_open)

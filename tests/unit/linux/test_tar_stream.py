@@ -102,6 +102,20 @@ def test_cut_stream_keeps_the_previous_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
+@pytest.mark.parametrize("fault", ["cut stream", "full disk"])
+def test_incomplete_small_file_is_not_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    entry = tarfile.TarInfo("new")
+    entry.size = 100
+    stream = io.BytesIO(entry.tobuf() + bytes(50 if fault == "cut stream" else 1536))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", Mock(side_effect=[1, OSError(errno.ENOSPC, "full disk")]))
+        with pytest.raises(OSError, match="shorter" if fault == "cut stream" else "full.*/new"):
+            unpack_untrusted(stream, Destination(tmp_path, ".", tmp_path))
+    assert list(tmp_path.iterdir()) == []
+
+
 @pytest.mark.parametrize(
     ("kind", "target"),
     [
