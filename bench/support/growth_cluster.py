@@ -234,6 +234,9 @@ class _Agent:
             raise ChannelClosedError(None, "the node disconnected")
         return data
 
+    def read_ahead(self, size_bytes: int) -> None:
+        """Do nothing, because there is no network."""
+
     async def close(self, code: CloseCode, reason: str) -> None:
         """Do nothing, because the fake channel holds no resources."""
 

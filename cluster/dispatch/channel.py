@@ -78,6 +78,10 @@ class Channel(Protocol):
         """
         ...
 
+    def read_ahead(self, size_bytes: int) -> None:
+        """Read up to `size_bytes` from the network at once, and keep a buffer of that size."""
+        ...
+
     async def close(self, code: CloseCode, reason: str) -> None:
         """Close the channel, and send the code and reason to the peer."""
         ...
@@ -88,6 +92,15 @@ class WebSocketChannel:
 
     def __init__(self, websocket: web.WebSocketResponse | aiohttp.ClientWebSocketResponse) -> None:
         self._websocket = websocket
+        # A mask protects proxies that see the plain frames (RFC 6455, section 10.3), and mutual TLS
+        # admits none. It costs more than the encryption. aiohttp has no option to omit it.
+        self._writer = vars(websocket)["_writer"]
+        self._writer.use_mask = False
+
+    def read_ahead(self, size_bytes: int) -> None:
+        """Enlarge the receive buffer of the TLS connection, for which asyncio has no option."""
+        if tls := vars(self._writer.transport)["_ssl_protocol"]:  # None once it is closed
+            tls.max_size = size_bytes
 
     async def send(self, data: bytes) -> None:
         """Send a binary WebSocket message.

@@ -27,6 +27,13 @@ DATA_BYTES_MAX = 127 * 1024
 MESSAGE_BYTES_MAX = 128 * 1024
 """Maximum size of a tunnel message. Large messages reduce the CPU time of bulk transfers."""
 WINDOW = 8
+CREDITS_PER_BATCH = WINDOW // 2
+"""Credits are sent together, which wakes the sender less often. It keeps the rest of the window."""
+BUFFER_BYTES = 4 * MESSAGE_BYTES_MAX
+"""Size of the buffers on either side, with which one turn of the event loop moves several messages.
+
+The channel gets its buffer with the first full message, so an idle tunnel does not pay for it.
+"""
 
 
 async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> None:
@@ -38,6 +45,7 @@ async def splice(channel: Channel, local: socket.socket, *, is_client: bool) -> 
         is_client: Whether the peer of `local` is the client, as opposed to the server.
     """
     local.setblocking(False)
+    local.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_BYTES)
     copier = _Copier(channel, local)
     try:
         async with asyncio.TaskGroup() as group:
@@ -64,7 +72,7 @@ class _Copier:
         self._local = local
         self._loop = asyncio.get_running_loop()
         self._credit = asyncio.BoundedSemaphore(WINDOW)
-        self._received: asyncio.Queue[bytes] = asyncio.Queue(WINDOW + 1)
+        self._received: asyncio.Queue[memoryview] = asyncio.Queue(WINDOW + 1)
         """An empty item represents END."""
 
     async def send(self, *, is_client: bool) -> None:
@@ -82,7 +90,9 @@ class _Copier:
                 if message == CREDIT:
                     self._credit.release()
                 elif message == END or (message.startswith(DATA) and message != DATA):
-                    self._received.put_nowait(message[1:])
+                    self._received.put_nowait(memoryview(message)[1:])
+                    if len(message) > DATA_BYTES_MAX:
+                        self._channel.read_ahead(BUFFER_BYTES)
                 else:
                     raise MalformedMessageError(f"invalid tunnel message of type {message[:1]!r}")
             except ValueError, asyncio.QueueFull:
@@ -91,8 +101,12 @@ class _Copier:
                 ) from None
 
     async def deliver(self) -> None:
+        delivered = 0
         while data := await self._received.get():
             with suppress(ConnectionError):  # the peer stopped reading, but may still respond
                 await self._loop.sock_sendall(self._local, data)
-            await self._channel.send(CREDIT)
+            delivered += 1
+            if delivered % CREDITS_PER_BATCH == 0:
+                for _ in range(CREDITS_PER_BATCH):
+                    await self._channel.send(CREDIT)
         self._local.shutdown(socket.SHUT_WR)

@@ -23,6 +23,7 @@ from typing import Literal
 
 from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import FILE_CAPABILITIES, confine, helper_command, task_root
+from cluster.linux.pipes import widen_pipe
 from cluster.linux.tar_stream import Destination, pack, top_of, unpack_untrusted
 
 type Verb = Literal["stat", "pack", "unpack", "unpack-as-task"]
@@ -53,6 +54,7 @@ def main(pid: str, verb: Verb, path: str) -> None:
     try:
         user = _user_of(pid)
         os.umask(0o022)
+        widen_pipe((sys.stdout if verb == "pack" else sys.stdin).fileno())
         confine(task_root(int(pid)), FILE_CAPABILITIES, seccomp=file_filter())
         sys.stdout.write(json.dumps(_describe(path)) + "\n")
         sys.stdout.flush()

@@ -32,6 +32,9 @@ class MemoryChannel:
             raise data
         return data
 
+    def read_ahead(self, size_bytes: int) -> None:
+        pass
+
     async def close(self, code: CloseCode, reason: str) -> None:
         if self.closed_with is None:
             self.closed_with = code, reason

@@ -20,6 +20,7 @@ from cluster.api.engine.stats import first_pid
 from cluster.api.http.request import query_flag
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import read_chunks, stream, while_connected
+from cluster.linux.pipes import CHUNK_BYTES_MAX
 from cluster.model.container import MountKind
 from cluster.model.errors import (
     ForbiddenError,
@@ -141,7 +142,12 @@ def _sources(backend: LocalNode, task: Task, path: str, *, is_recursive: bool) -
 @asynccontextmanager
 async def _running(pid: int, verb: Verb, path: str) -> AsyncGenerator[_Archiver]:
     process = await asyncio.create_subprocess_exec(
-        *command(pid, verb, path), stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
+        *command(pid, verb, path),
+        stdin=PIPE,
+        stdout=PIPE,
+        stderr=PIPE,
+        env={},
+        limit=CHUNK_BYTES_MAX,
     )
     try:
         yield _Archiver(process)

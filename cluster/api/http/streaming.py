@@ -7,13 +7,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from aiohttp import web
 
 from cluster.aio.task_group import ungrouped
+from cluster.linux.pipes import CHUNK_BYTES_MAX
 from cluster.model.errors import ClusterError, UnavailableError
 
 logger = logging.getLogger(__name__)
 
 DISCONNECT_CHECK_PERIOD_S = 1.0
 """The interval between checks for a disconnected client while there is nothing to write."""
-CHUNK_BYTES_MAX = 64 * 1024
 LINE_BYTES_MAX = 1024 * 1024
 type Write = Callable[[bytes], Awaitable[None]]
 

@@ -16,8 +16,14 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 _libc = ctypes.CDLL(None)
-_M_ARENA_MAX = -8
-"""The mallopt(3) parameter M_ARENA_MAX, from malloc.h."""
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+"""Parameters of mallopt(3), from malloc.h."""
+_HEAP_BLOCK_BYTES_MAX = 2 * 1024 * 1024
+_FREE_HEAP_BYTES_MAX = 8 * 1024 * 1024
+"""malloc reuses blocks up to the first size, and keeps this much until `trim_periodically`.
+
+With its defaults, each chunk of a bulk transfer would get new pages, and a page fault for each.
+"""
 _IMPORT_VARIABLES = {
     "SSL_CERT_FILE": os.devnull,
     "SSL_CERT_DIR": os.devnull,
@@ -43,13 +49,15 @@ default keeps 256 KiB resident for every connection.
 
 
 def before_imports() -> None:
-    """Limit malloc to one arena, shrink TLS buffers and pause garbage collection.
+    """Tune malloc, shrink TLS buffers and pause garbage collection.
 
     Collection stays off until `after_start`, because imported objects are never garbage and
     scanning them slows down startup.
     """
     gc.disable()
     _libc.mallopt(_M_ARENA_MAX, 1)
+    _libc.mallopt(_M_MMAP_THRESHOLD, _HEAP_BLOCK_BYTES_MAX)
+    _libc.mallopt(_M_TRIM_THRESHOLD, _FREE_HEAP_BYTES_MAX)
     asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
 
 

@@ -699,9 +699,11 @@ async def test_node_without_a_session_cannot_be_reached_through_the_manager(worl
 
 
 async def test_node_with_a_session_is_reached_through_the_manager(world: World) -> None:
+    response = bytes(range(256)) * 20_000  # several windows of full messages
+
     async def serve_api(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
-            writer.write(b"response")
+            writer.write(response)
 
     manager, worker, path = Manager(world), world.certify(Role.WORKER), world.state / "s"
     async with AsyncExitStack() as stack:
@@ -720,7 +722,10 @@ async def test_node_with_a_session_is_reached_through_the_manager(world: World) 
             await wait_until(lambda: agent.tickets)
             group.create_task(called.dial_back(manager.at, agent.tickets[0], path))
             group.create_task(splice(await connecting, theirs, is_client=True))
-            assert await asyncio.get_running_loop().sock_recv(ours, 100) == b"response"
+            received = bytearray()
+            while data := await asyncio.get_running_loop().sock_recv(ours, len(response)):
+                received += data
+            assert received == response
             ours.close()
 
 

@@ -47,6 +47,19 @@ async def test_response_is_delivered_after_half_close() -> None:
         client.close()
 
 
+async def test_sender_with_a_full_window_always_gets_credit() -> None:
+    """Credits come in batches. A sender of any version has only `WINDOW` messages to spend."""
+    near, far = channel_pair()
+    ours, theirs = socket.socketpair()
+    async with asyncio.timeout(5), asyncio.TaskGroup() as group:
+        group.create_task(splice(near, ours, is_client=True))
+        with theirs:
+            for number in range(5 * WINDOW):
+                if number >= WINDOW:
+                    assert await far.receive() == CREDIT
+                await far.send(DATA + b"x")
+
+
 async def test_disconnect_is_detected_while_server_is_not_reading() -> None:
     async with asyncio.TaskGroup() as group:
         (_, client), (_, server) = await spliced(group)
