@@ -6,8 +6,6 @@
 #
 # An instance's user data stays readable there, so this file takes a token that expires:
 #   hivewire swarm join-token --quiet --expires 1h worker
-package_update: true
-packages: [ca-certificates, curl]
 write_files:
   - path: /root/hivewire-join
     permissions: "0700"
@@ -19,11 +17,25 @@ write_files:
       token=SWMTKN-1-REPLACE-ME
 
       set -eu
+      # apt-daily and unattended-upgrades hold apt's locks in a server's first minutes.
+      apt_get() {
+        for _ in $(seq 180); do
+          output=$(LC_ALL=C.UTF-8 DEBIAN_FRONTEND=noninteractive apt-get -q -y \
+            -o DPkg::Options::=--force-confold "$@" 2>&1) && echo "$output" && return
+          echo "$output" | grep 'Could not get lock' || break
+          echo 'waiting for another package manager'
+          sleep 5
+        done
+        echo "$output"
+        return 1
+      }
+      # A host without a mirror may already have all dependencies.
+      apt_get update || echo "$output" | grep -Eq "Failed to fetch|Release file for|epository '"
+      command -v curl || apt_get install ca-certificates curl
       file=/var/cache/apt/archives/hivewire.deb
       curl --fail --silent --show-error --location --proto =https --retry 5 --output $file \
         "$packages/hivewire_${version}_$(dpkg --print-architecture).deb"
-      DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=300 \
-        -o DPkg::Options::=--force-confold install $file
+      apt_get install $file
       rm -f $file
       hivewire doctor
       # Retry while the manager boots. echo is a shell builtin, so ps does not show the token.

@@ -4,14 +4,16 @@ Each step checks the current state first and changes only what differs. Every fu
 `CliError` if SSH or a remote command fails.
 """
 
+import re
 import shlex
+import time
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
 import click
 
 from cluster.client.provision import packages, wheel
-from cluster.client.provision.ssh import RemoteShell, stop_sharing
+from cluster.client.provision.ssh import CommandResult, RemoteShell, stop_sharing
 from cluster.formats.engine_api.json_object import JsonObject, decode
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
 from cluster.model.syntax.text import printable
@@ -20,9 +22,14 @@ from cluster.model.version import VERSION
 # needrestart is suspended because it would restart the host's other services. Even without a
 # terminal, dpkg asks about a configuration file that the operator has written, and then fails.
 _APT = (
-    "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y -o DPkg::Lock::Timeout=300"
+    "DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y"
     " -o DPkg::Options::=--force-confold"
 )
+LOCK_TIMEOUT_S = 900.0
+LOCK_POLL_S = 3.0
+# apt exits with 100 for every failure, so only its messages tell these apart.
+_LOCKED = re.compile(r"(Could not get lock|dpkg \w+ (lock was|is) locked by another process).*")
+_REPOSITORY_FAILED = re.compile(r"(Failed to fetch|Release file for|(The r|R)epository ').*")
 _HAS_UNCONFIGURED_PACKAGES = (
     "dpkg-query -W -f '${db:Status-Status}\\n' | grep -Eqx 'unpacked|half-configured'"
 )
@@ -153,8 +160,12 @@ def _prepare(remote: RemoteShell) -> str:
     # dpkg can have installed hivewire, and then have failed at a package that it recommends.
     if _succeeds(remote, _HAS_UNCONFIGURED_PACKAGES):
         print_step(remote, "completing an interrupted installation")
+        _update_lists(remote)
         # If the daemon still fails to start, the next installation may be the remedy.
-        remote.run(f"{_apt_install('--fix-broken')} || {_IS_HALF_CONFIGURED}")
+        repair = f"{_APT} install --no-remove --fix-broken"
+        result = _attempt_unlocked(remote, repair)
+        if result.status and not _succeeds(remote, _IS_HALF_CONFIGURED):
+            remote.output_of(result, repair)
     return remote.run("dpkg --print-architecture")
 
 
@@ -208,14 +219,16 @@ def _upload(remote: RemoteShell, package: packages.Package) -> None:
     """Install a package, even an older one: `_check_change` decides whether that is safe."""
     data = packages.read(package)
     print_step(remote, f"installing the package {package.version or package.location}")
-    install = _apt_install('--allow-downgrades --reinstall --install-recommends "$d/hivewire.deb"')
+    _update_lists(remote)
+    options = "--no-remove --allow-downgrades --reinstall --install-recommends"
+    install = f'{_APT} install {options} "$d/hivewire.deb"'
     # The daemon runs its own HAProxy, so Debian's unit would only use memory.
     script = (
         'cat >"$d/hivewire.deb"; had_haproxy=$(ls /usr/sbin/haproxy 2>/dev/null || true); '
         f"{{ {install}; }} >&2; "
         '[ -n "$had_haproxy" ] || systemctl disable --now haproxy >/dev/null 2>&1 || true'
     )
-    remote.run(f"{_SCRATCH}{script}", data)
+    _run_unlocked(remote, f"{_SCRATCH}{script}", data)
 
 
 def grant_access(remote: RemoteShell, ssh_options: Sequence[str]) -> None:
@@ -234,7 +247,7 @@ def uninstall(remote: RemoteShell, *, with_volumes: bool) -> None:
         print_step(remote, "hivewire was not installed from a deb package, and stays installed")
     elif not with_volumes and (volumes := remote.run("hivewire volume ls -q").split()):
         print_step(remote, "removing hivewire")
-        remote.run(f"{_APT} remove hivewire")
+        _run_unlocked(remote, f"{_APT} remove hivewire")
         print_step(remote, f"removed hivewire, kept the volumes {', '.join(volumes)}")
         print_step(remote, f"to delete them, run `hivewire machine rm --volumes {remote.name}`")
     else:
@@ -248,7 +261,7 @@ def purge(remote: RemoteShell, *, with_volumes: bool) -> None:
     """
     print_step(remote, "removing hivewire")
     if _succeeds(remote, "dpkg -s hivewire >/dev/null 2>&1"):
-        remote.run(f"{_APT} purge hivewire")
+        _run_unlocked(remote, f"{_APT} purge hivewire")
     remote.run(_REVOKE)
     if with_volumes:
         remote.run(_DELETE_DATA_ROOT)
@@ -303,17 +316,51 @@ def join(remote: RemoteShell, token: str, arguments: Sequence[str]) -> None:
     remote.run(f"hivewire swarm join --token - {shlex.join(arguments)}", f"{token}\n".encode())
 
 
-def _apt_install(what: str) -> str:
-    """Return a script that updates apt's package lists and installs a package.
+def _update_lists(remote: RemoteShell) -> None:
+    """Make apt ready to install a package.
 
     The lists are empty or stale on most new hosts, and apt would then silently skip recommended
-    packages. The update may fail, because a host without a mirror may already have all
-    dependencies. apt also refuses to run until an interrupted installation has been completed.
+    packages. apt also refuses to run until an interrupted installation has been completed.
     """
-    return (
-        "DEBIAN_FRONTEND=noninteractive dpkg --force-confold --configure -a || true; "
-        f"{_APT} update >/dev/null || true; {_APT} install --no-remove {what}"
-    )
+    configure = "DEBIAN_FRONTEND=noninteractive dpkg --force-confold --configure -a"
+    # Status 1 is the failure of a package, which the installation may repair.
+    _run_unlocked(remote, f"{configure} || [ $? = 1 ]")
+    update = f"{_APT} update >/dev/null"
+    result = _attempt_unlocked(remote, update)
+    # A host without a mirror may already have all dependencies.
+    if failed := _REPOSITORY_FAILED.search(result.errors):
+        print_step(remote, f"continuing with outdated package lists: {failed[0]}")
+    else:
+        remote.output_of(result, update)
+    # This only takes the locks of an installation, whose retries would repeat the upload.
+    _attempt_unlocked(remote, f"{_APT} install --download-only")
+
+
+def _run_unlocked(remote: RemoteShell, script: str, stdin: bytes = b"") -> None:
+    remote.output_of(_attempt_unlocked(remote, script, stdin), script)
+
+
+def _attempt_unlocked(remote: RemoteShell, script: str, stdin: bytes = b"") -> CommandResult:
+    """Run a script until it no longer fails for a lock of apt or dpkg.
+
+    cloud-init and unattended-upgrades hold these in a server's first minutes. apt's own
+    `DPkg::Lock::Timeout` covers neither the package lists nor the downloads.
+    """
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    announced = ""
+    while True:
+        result = remote.attempt(script, stdin)
+        if not result.status or not (locked := _LOCKED.search(result.errors)):
+            return result
+        if time.monotonic() > deadline:
+            raise remote.failure(
+                f"failed to run apt within {LOCK_TIMEOUT_S:g} s: {printable(locked[0])}. Run this "
+                "command again when that process has finished"
+            )
+        if locked[0] != announced:
+            announced = locked[0]
+            print_step(remote, f"waiting for another package manager: {announced}")
+        time.sleep(LOCK_POLL_S)
 
 
 def _succeeds(remote: RemoteShell, script: str) -> bool:

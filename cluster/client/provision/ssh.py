@@ -60,7 +60,14 @@ class RemoteShell:
         Raises:
             CliError: If the script exits with a nonzero status, or ssh fails.
         """
-        result = self.attempt(script, stdin)
+        return self.output_of(self.attempt(script, stdin), script)
+
+    def output_of(self, result: CommandResult, script: str) -> str:
+        """Return the standard output of an `attempt`.
+
+        Raises:
+            CliError: If its script has exited with a nonzero status.
+        """
         if result.status:
             lines = f"{result.output}\n{result.errors}".strip().splitlines()[-_ERROR_LINES_MAX:]
             raise self.failure("\n".join(lines) or f"exit status {result.status} of: {script}")
