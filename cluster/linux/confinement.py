@@ -18,7 +18,7 @@ import warnings
 from collections.abc import Callable, Collection
 from functools import partial
 
-from cluster.linux import syscalls
+from cluster.linux import apparmor, syscalls
 from cluster.linux.syscalls import CLONE_NEWNS, MS_BIND, MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_REC
 
 MEMORY_BYTES_MAX = 1024**3
@@ -153,6 +153,8 @@ def _enter_image(directory: str, overlay: str, flags: int) -> None:
 
 
 def _join_task(pid: int) -> None:
+    if apparmor.profile_of(pid) == apparmor.PROFILE:
+        apparmor.enter()
     process = syscalls.pidfd_open(pid)
     syscalls.setns(process, CLONE_NEWNS)
     os.close(process)

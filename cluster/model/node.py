@@ -50,6 +50,8 @@ DISK_MARGIN_BYTES_MAX, DISK_MARGIN_INODES_MAX = 2 << 30, 100_000
 
 The threshold is normally 10% of the disk, but on a large disk that is still ample space.
 """
+MEMORY_MARGIN_SHARE, MEMORY_MARGIN_BYTES_MAX = 0.15, 1 << 30
+HOST_MEMORY = Since(4, "reports of a host's shortage of memory")
 
 
 class Condition(StrEnum):
@@ -57,7 +59,13 @@ class Condition(StrEnum):
 
     CONNTRACK_PRESSURE = "ConntrackPressure"
     DISK_PRESSURE = "DiskPressure"
+    MEMORY_PRESSURE = "MemoryPressure"
     NEIGHBOR_PRESSURE = "NeighborPressure"
+
+    @property
+    def since(self) -> Since | None:
+        """The protocol level that the managers need to understand this condition."""
+        return HOST_MEMORY if self is Condition.MEMORY_PRESSURE else None
 
 
 class Resource(StrEnum):
@@ -65,6 +73,7 @@ class Resource(StrEnum):
 
     DISK_BYTES = "disk_bytes"
     DISK_INODES = "disk_inodes"
+    MEMORY_BYTES = "memory_bytes"
     CONNTRACK_ENTRIES = "conntrack_entries"
     NEIGHBOR_ENTRIES = "neighbor_entries"
 
@@ -72,12 +81,14 @@ class Resource(StrEnum):
 CONDITION_OF: Mapping[Resource, Condition] = {
     Resource.DISK_BYTES: Condition.DISK_PRESSURE,
     Resource.DISK_INODES: Condition.DISK_PRESSURE,
+    Resource.MEMORY_BYTES: Condition.MEMORY_PRESSURE,
     Resource.CONNTRACK_ENTRIES: Condition.CONNTRACK_PRESSURE,
     Resource.NEIGHBOR_ENTRIES: Condition.NEIGHBOR_PRESSURE,
 }
 _PHRASES: Mapping[Condition, str] = {
     Condition.CONNTRACK_PRESSURE: "has a nearly full conntrack table",
     Condition.DISK_PRESSURE: "is low on disk space or inodes",
+    Condition.MEMORY_PRESSURE: "is low on memory",
     Condition.NEIGHBOR_PRESSURE: "has a nearly full neighbor table",
 }
 
@@ -95,8 +106,8 @@ class ResourceSample:
     def is_low(self) -> bool:
         """Whether the resource is nearly exhausted, so that the node must report a shortage.
 
-        A disk is low when at most 10% is free, with that threshold capped for large disks. A kernel
-        table is low when at most 20% is free.
+        A disk is low when at most 10% is free, and memory at 15%. Both thresholds are capped for
+        large hosts. A kernel table is low when at most 20% is free.
         """
         return self._is_within(self._margin)
 
@@ -114,6 +125,8 @@ class ResourceSample:
             return min(self.limit * DISK_MARGIN_SHARE, DISK_MARGIN_BYTES_MAX)
         if self.resource is Resource.DISK_INODES:
             return min(self.limit * DISK_MARGIN_SHARE, DISK_MARGIN_INODES_MAX)
+        if self.resource is Resource.MEMORY_BYTES:
+            return min(self.limit * MEMORY_MARGIN_SHARE, MEMORY_MARGIN_BYTES_MAX)
         return self.limit * TABLE_MARGIN_SHARE
 
     def _is_within(self, margin: float) -> bool:
@@ -143,6 +156,12 @@ class ConditionTracker:
             if now - at < CONDITION_RECOVERY_S
         }
         return frozenset(CONDITION_OF[resource] for resource in self._last_short_at)
+
+
+def reportable_conditions(conditions: Iterable[Condition], level: int) -> frozenset[Condition]:
+    """Return the conditions that a cluster with the given protocol level can store."""
+    # COMPAT(0.6): its managers cannot decode `MemoryPressure`.
+    return frozenset(it for it in conditions if not it.since or it.since.level <= level)
 
 
 def describe_conditions(conditions: Iterable[Condition]) -> str:

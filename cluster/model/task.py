@@ -10,6 +10,7 @@ from cluster.model.container import NodeNetwork
 from cluster.model.generic_resources import GenericResource
 from cluster.model.ids import Meta, NetworkId, NodeId, ServiceId, TaskId, new_id
 from cluster.model.labels import READINESS, ServiceSettings
+from cluster.model.node import HOST_MEMORY
 from cluster.model.protocol_level import Since
 from cluster.model.service import HOST_FIREWALLS, PortSpec, TaskSpec
 from cluster.model.standalone import ContainerSettings, GuestSpec
@@ -45,7 +46,8 @@ NODE_RESTARTED = "node restarted"
 NODE_SHUT_DOWN = "node shut down"
 """Status message of a task that its node stopped in preparation for a shutdown."""
 OUT_OF_MEMORY = "out of memory: the task exceeded its memory limit"
-"""The end of the error of a task that the kernel's OOM killer has ended."""
+"""The end of the error of a task that the kernel's OOM killer has ended for its own limit."""
+HOST_OUT_OF_MEMORY = "out of memory: the host ran out of memory, and the kernel killed the task"
 
 ATTEMPTS_RECORDED_MAX = 100
 """Maximum number of restart times that are stored in a `TaskStatus` or `SlotHistory`."""
@@ -171,6 +173,8 @@ class Reason(StrEnum):
     """The process exited with a code other than 0, and no other reason applies."""
     UNHEALTHY = "unhealthy"
     OUT_OF_MEMORY = "out-of-memory"
+    """The task has exceeded its own memory limit."""
+    HOST_OUT_OF_MEMORY = "host-out-of-memory"
     CONSTRAINTS = "constraints"
     RESOURCES = "resources"
     VOLUME = "volume"
@@ -186,6 +190,8 @@ class Reason(StrEnum):
         """The protocol level that the managers need to understand this reason."""
         if self in (Reason.SECOND_WRITER, Reason.UNKNOWN_HEIR):
             return Since(4, "reports of contested volumes")
+        if self is Reason.HOST_OUT_OF_MEMORY:
+            return HOST_MEMORY
         return None
 
 
@@ -473,7 +479,7 @@ def is_failed_start(status: TaskStatus) -> bool:
 def is_out_of_memory(status: TaskStatus) -> bool:
     """Return whether the OOM killer ended the task. Level 1 stores that as one exact error."""
     if status.reason:
-        return status.reason is Reason.OUT_OF_MEMORY
+        return status.reason in (Reason.OUT_OF_MEMORY, Reason.HOST_OUT_OF_MEMORY)
     return status.error == f"task: non-zero exit ({status.exit_code}): {OUT_OF_MEMORY}"
 
 

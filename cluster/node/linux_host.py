@@ -19,7 +19,7 @@ from cluster.model.faults import FaultBoard
 from cluster.model.node import ListeningPort, NodeDescription, ResourceSample
 from cluster.model.problems import Problem
 from cluster.node.doctor.firewall_checks import FirewallMonitor, check_firewall
-from cluster.node.doctor.host_checks import check_before_joining, check_host
+from cluster.node.doctor.host_checks import check_apparmor, check_before_joining, check_host
 from cluster.node.doctor.task_network_checks import check_task_network
 from cluster.node.member import conditions, description
 from cluster.node.member.addresses import Interfaces
@@ -88,14 +88,18 @@ class LinuxHost:
         return find_haproxy() is not None
 
     def measure(self) -> tuple[ResourceSample, ...]:
-        return conditions.measure(self._config.data_root, self._namespace)
+        return conditions.measure(self._config.data_root, self._namespace, self._cgroups)
 
     def warnings(self) -> list[str]:
         return [*missing_programs(), *run_in_namespace(self._namespace, firewalls.find_conflicts)]
 
     def diagnose(self) -> list[Problem]:
         name = self.engine.hostname
-        return [*check_host(name, self._namespace), *check_before_joining(name, self._config)]
+        return [
+            *check_host(name, self._namespace),
+            *check_apparmor(name, self._config.data_root),
+            *check_before_joining(name, self._config),
+        ]
 
     def find_pool_conflicts(self, gateway_pool: IPv4Network) -> Sequence[str]:
         return run_in_namespace(self._namespace, lambda: tailscale.find_conflicts(gateway_pool))

@@ -37,6 +37,7 @@ from cluster.model.ids import NodeId
 from cluster.model.node import Condition, describe_conditions
 from cluster.model.problems import Problem
 from cluster.model.protocol_level import check_features
+from cluster.model.task import replica_name
 from cluster.node.doctor.connectivity_checks import check_cluster
 from cluster.node.doctor.service_checks import diagnose_policies
 from cluster.node.manager.runner import Manager
@@ -242,11 +243,22 @@ class Node:
         hostname = self._system.engine.hostname
         found = await asyncio.to_thread(self._system.diagnose)
         samples = await asyncio.to_thread(self._system.measure)
-        found += conditions.diagnose_samples(hostname, samples, self._conditions)
+        task_bytes = await self._task_memory()
+        found += conditions.diagnose_samples(hostname, samples, self._conditions, task_bytes)
         if (member := self._member) is not None:
             found += diagnose_policies(hostname, self.snapshot())
             found += await check_cluster(member, self._system)
         return found
+
+    async def _task_memory(self) -> list[tuple[str, int]]:
+        """Return the name and the memory in bytes of each running task."""
+        if self._agent is None:
+            return []
+        names: dict[str, str] = {
+            local.task.id: replica_name(local.task) for local in self._agent.tasks.local_tasks()
+        }
+        usages = await self._agent.tasks.runtime.usage(list(names))
+        return [(names[task], usage.working_set_bytes) for task, usage in usages.items()]
 
     async def prepare_shutdown(self, move_timeout_s: float) -> None:
         """Stop this node's tasks in an orderly way before the host shuts down.

@@ -130,15 +130,40 @@ class Cgroups:
             devices.restrict(self.device_parent / name, granted)
 
     def is_out_of_memory(self, name: str) -> bool:
-        """Return whether the OOM killer has killed a process of task `name`."""
+        """Return whether the OOM killer has killed a process of task `name`, for any shortage."""
         file = "memory.events" if self.version == 2 else "memory.oom_control"  # noqa: PLR2004
-        for group in self._groups(name):
+        return self._has_event(name, file, "oom_kill")
+
+    def has_reached_memory_limit(self, name: str) -> bool:
+        """Return whether task `name` has run into its own memory limit.
+
+        Cgroup v1 also counts it if the kernel could then reclaim the task's page cache.
+        """
+        if self.version == 2:  # noqa: PLR2004
+            return self._has_event(name, "memory.events", "oom")
+        for file in ("memory.failcnt", "memory.memsw.failcnt"):
             with contextlib.suppress(OSError):
-                for line in (group / file).read_text().splitlines():
-                    key, _, value = line.partition(" ")
-                    if key == "oom_kill" and value != "0":
-                        return True
+                if int(self.read(name, file)):
+                    return True
         return False
+
+    def memory_group(
+        self, mount_point: Path = MOUNT_POINT, own_groups: Path = OWN_GROUPS
+    ) -> Path | None:
+        """Return the memory cgroup around all tasks, which may be the daemon's own, or None."""
+        candidates = [*self.parents]
+        with contextlib.suppress(OSError):
+            candidates += _own_v1_groups(mount_point, own_groups, ["memory"])
+            own = mount_point / own_groups.read_text().rpartition("0::/")[2].strip()
+            candidates += (it for it in (own, *own.parents) if it.is_relative_to(mount_point))
+        return next((it for it in candidates if os.access(it / "memory.stat", os.R_OK)), None)
+
+    def _has_event(self, name: str, file: str, event: str) -> bool:
+        try:
+            counts = dict(line.split() for line in self.read(name, file).splitlines())
+        except OSError:
+            return False
+        return counts.get(event, "0") != "0"
 
     def read(self, name: str, file: str) -> str:
         """Return a control file of task `name`, from the first of its cgroups that has the file.

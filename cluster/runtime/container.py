@@ -219,7 +219,7 @@ class ContainerDriver:
             directory=str(directory),
             sandbox=str(sandbox) if sandbox else "",
             rlimits=oci.rlimits(configuration),
-            oom_score_adjustment=run_spec.options.oom_score_adjustment,
+            oom_score_adjustment=configuration["process"]["oomScoreAdj"],
             layer=str(directory / prepare.LAYER),
             layers=image.layers,
             console=prepare.console(run_spec),
@@ -288,7 +288,9 @@ def _init() -> str:
     """Return the path of an installed init program for containers."""
     found = next(filter(None, map(shutil.which, _INITS)), None)
     if found is None:
-        raise TaskRuntimeError("no init program for containers found on this node: install tini")
+        raise TaskRuntimeError(
+            "no init program for containers found on this node: install tini or catatonit"
+        )
     return found
 
 

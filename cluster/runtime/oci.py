@@ -225,7 +225,7 @@ def _process(run_spec: RunSpec, image: ImageConfig, user: User, *, has_init: boo
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": user.groups},
         "capabilities": {"bounding": capabilities, "effective": held, "permitted": held},
         "noNewPrivileges": options.has_no_new_privileges,
-        "oomScoreAdj": options.oom_score_adjustment,
+        "oomScoreAdj": prepare.oom_score_adjustment(run_spec),
         "rlimits": [
             {
                 "type": f"RLIMIT_{ulimit.name.upper()}",

@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.linux.damage import DamagedFileError
 from cluster.linux.state_version import encode_json, read_json
-from cluster.model.container import HOST_IMAGE, find_signal
+from cluster.model.container import HOST_IMAGE, MountKind, find_signal
 from cluster.model.ids import TaskId
 from cluster.model.syntax.log_forwarding import (
     FORWARDING_OPTIONS,
@@ -37,6 +37,10 @@ from cluster.volumes.plan import MountPoint
 LAYER = "layer"
 """Subdirectory of the task's directory that holds its writable layer."""
 JOURNAL_SOCKET = "/run/systemd/journal/socket"
+DAEMON_OOM_SCORE = -900
+"""The daemon's adjustment under the packaged systemd unit. Shims and sidecars inherit it."""
+DATA_OOM_SCORE = -800
+_OOM_SCORE_MAX = 1000
 _NOBODY = 65534
 """Default UID and GID of `host` tasks."""
 _TASK_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
@@ -198,6 +202,24 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
     with contextlib.suppress(OSError):  # exec must work on a full disk
         record.write_bytes(encode_json(_UserFile((found.uid, found.gid, found.groups, found.home))))
     return found
+
+
+def oom_score_adjustment(run_spec: RunSpec, proc: Path = Path("/proc")) -> int:
+    """Return a task's own adjustment, or else one that makes the kernel kill tasks with data last.
+
+    The defaults keep their distance from the daemon's adjustment, because a rootless daemon cannot
+    go below its own. For a daemon at -900, they are -800 with data and 0 without.
+    """
+    if run_spec.options.oom_score_adjustment:
+        return run_spec.options.oom_score_adjustment
+    offset = max(0, int((proc / "self/oom_score_adj").read_bytes()) - DAEMON_OOM_SCORE)
+    return min(_OOM_SCORE_MAX, offset + (DATA_OOM_SCORE if _has_data(run_spec) else 0))
+
+
+def _has_data(run_spec: RunSpec) -> bool:
+    if run_spec.is_standalone:
+        return any(it.kind is not MountKind.TMPFS and not it.is_read_only for it in run_spec.mounts)
+    return bool(run_spec.bound_targets or run_spec.kept_volumes)
 
 
 def console(run_spec: RunSpec) -> str:

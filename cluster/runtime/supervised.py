@@ -51,7 +51,7 @@ from cluster.model.container import (
     is_engine_socket,
 )
 from cluster.model.errors import ClusterError
-from cluster.model.task import OUT_OF_MEMORY
+from cluster.model.task import HOST_OUT_OF_MEMORY, OUT_OF_MEMORY
 from cluster.model.task_data import TaskData
 from cluster.runtime import prepare, restart
 from cluster.runtime.base import (
@@ -82,6 +82,7 @@ from cluster.runtime.shim.layers import is_in_user_namespace
 from cluster.runtime.shipped_files import ShippedFiles
 from cluster.runtime.start_errors import error_reason
 from cluster.runtime.stats import UsageReader, command_pid, processes_of
+from cluster.runtime.supervision.apparmor_profile import ProfileLoader
 from cluster.runtime.supervision.evictor import Evictor
 from cluster.runtime.supervision.mounter import Mounter, raise_if_storage_may_return
 from cluster.runtime.supervision.shim_lock import (
@@ -213,6 +214,7 @@ class SupervisedRuntime:
         self._containers = ContainerDriver(images, self._storage)
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
         self._launcher = Launcher() if launcher is None else launcher
+        self._apparmor = ProfileLoader()
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="runtime")
         self._usage = UsageReader(self._cgroups, self.pid)
         kill = partial(self.stop, signal="SIGKILL", grace_s=KILL_TIMEOUT_S)
@@ -428,6 +430,7 @@ class SupervisedRuntime:
                 launch.cgroups = self._cgroups.members_files(run_spec.task_id)
                 launch.has_user_namespace = needs_user_namespace(run_spec.options)
                 self._last_execs[run_spec.task_id] = (run_spec, spec), launch
+            launch.has_apparmor = await self._apparmor.ensure()
             command = await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
@@ -611,6 +614,7 @@ class SupervisedRuntime:
             launch = await self._in_thread(describe)
             launch.cgroups = self._cgroups.members_files(run_spec.task_id)
             launch.has_user_namespace = needs_user_namespace(run_spec.options)
+            launch.has_apparmor = await self._apparmor.ensure()
             launch.log_forwarding = prepare.log_forwarding(run_spec)
             launch.is_volatile = not run_spec.is_durable
             if run_spec.image == HOST_IMAGE:
@@ -632,7 +636,9 @@ class SupervisedRuntime:
         if code is None:
             return Exit(128 + signal.SIGKILL, "the task was killed together with its shim")
         if self._cgroups.is_out_of_memory(task_id):
-            return Exit(code, OUT_OF_MEMORY, is_out_of_memory=True)
+            if self._cgroups.has_reached_memory_limit(task_id):
+                return Exit(code, OUT_OF_MEMORY, is_out_of_memory=True)
+            return Exit(code, HOST_OUT_OF_MEMORY, is_out_of_memory=True, is_host_shortage=True)
         last_signal = self._task_directory(task_id) / shim.LAST_SIGNAL
         return Exit(code, signal=None if code else read_derived(last_signal, int))
 

@@ -10,6 +10,7 @@ from cluster.model.problems import KINDS, REMEDIES
 
 ROOT = Path(__file__).parents[2]
 UNTESTABLE = {
+    "doctor/apparmor": "it needs a VM, where `apparmor_checks` tests it without a daemon",
     "doctor/neighbors": "all namespaces share the table and its limit with the test's host",
 }
 """The names that no test has in its marker, each with the reason."""

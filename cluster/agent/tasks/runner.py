@@ -236,6 +236,12 @@ class TaskRunner:
         self._context.changed(local.task.id)
         self._wake.set()
 
+    def _reportable(self, reason: Reason) -> Reason:
+        info = self._context.node.info
+        # COMPAT(0.6): its managers cannot decode `HOST_OUT_OF_MEMORY`. The error still tells it.
+        is_unknown = reason.since and (info is None or info.level < reason.since.level)
+        return Reason.EXITED if is_unknown else reason
+
     def _record_exit(self, end: Exit) -> None:
         local, now = self.local, self._context.now()
         history = local.history
@@ -355,7 +361,7 @@ class TaskRunner:
             timestamp=self._context.now(),
             message=step.message,
             error=step.error,
-            reason=step.reason,
+            reason=self._reportable(step.reason),
             exit_code=step.exit_code,
             pid=local.status.pid if is_running else 0,
             is_opening=is_running and self._may_listen(),

@@ -266,7 +266,8 @@ def _report_exit(end: Exit, failure: Failure | None) -> Step:
             else Report(TaskState.COMPLETE, "finished")
         )
     if failure is None:
-        reason = Reason.OUT_OF_MEMORY if end.is_out_of_memory else Reason.EXITED
+        shortage = Reason.HOST_OUT_OF_MEMORY if end.is_host_shortage else Reason.OUT_OF_MEMORY
+        reason = shortage if end.is_out_of_memory else Reason.EXITED
         failure = Failure(end.message, reason)
     detail = f": {failure.error}" if failure.error else ""
     error = f"task: non-zero exit ({end.code}){detail}"

@@ -123,7 +123,8 @@ def _follow(daemon: Client, job: str, parent: str, *, interactive: bool, has_tty
         relay(daemon, path, streams, interactive=interactive, has_tty=has_tty)
     task = wait_for_task(daemon, fetch, JOB_ENDED)
     exit_code = task.number("Status.ContainerStatus.ExitCode")
-    has_exited = exit_code and task.text("Status.Reason") in (Reason.EXITED, Reason.OUT_OF_MEMORY)
+    exits = (Reason.EXITED, Reason.OUT_OF_MEMORY, Reason.HOST_OUT_OF_MEMORY)
+    has_exited = exit_code and task.text("Status.Reason") in exits
     if task.text("Status.State") != "complete" and not has_exited:
         error = task.text("Status.Err") or "its task was stopped"
         raise CliError(f"failed to run the command: {error}")

@@ -33,6 +33,7 @@ SUMMARIES: Mapping[str, str] = {
     Reason.EXITED: "non-zero exit",
     Reason.UNHEALTHY: "health check failed",
     Reason.OUT_OF_MEMORY: "out of memory",
+    Reason.HOST_OUT_OF_MEMORY: "host out of memory",
 }
 """The text that replaces an error. The scheduler's errors quote no hidden field, and are kept."""
 

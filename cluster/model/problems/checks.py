@@ -153,6 +153,24 @@ CHECK_KINDS = (
         ),
     ),
     *_check(
+        "apparmor",
+        Kind("apparmor-ok", OK, "tasks run under the AppArmor profile hivewire-default"),
+        Kind(
+            "apparmor-unavailable",
+            WARNING,
+            "AppArmor is enabled, but tasks run without their profile: {finding}",
+        ),
+        Kind(
+            "tasks-unconfined",
+            WARNING,
+            (
+                "tasks run without their AppArmor profile, because they are older than it or it "
+                "was unloaded: {tasks}"
+            ),
+            "Restart each, for example with `hivewire service update --force SERVICE`",
+        ),
+    ),
+    *_check(
         "clock",
         Kind("clock-synchronized", OK, "synchronized"),
         Kind("clocks-agree", OK, "clocks are in sync"),
@@ -181,6 +199,14 @@ CHECK_KINDS = (
             "New replicas are not scheduled here. Free space in the data root. On that host, `sudo "
             "hivewire image ls` lists the images, and `sudo hivewire image prune --all` deletes "
             "the unused ones"
+        ),
+    ),
+    *_resource_check(
+        "memory",
+        WARNING,
+        (
+            "The kernel kills a task when none is left. Add memory, move a service to another "
+            "node, or limit one with `hivewire service update --limit-memory SIZE SERVICE`"
         ),
     ),
     *_resource_check("conntrack", WARNING, _RAISE_LIMIT),

@@ -129,7 +129,7 @@ NODE_KINDS = (
         "Run `sudo hivewire doctor` on {node} for the usage and the fix",
         causes=(
             Cause(("disk",), reasons=(Reason.DISK_FULL,)),
-            Cause(("conntrack", "neighbors"), reasons=(Reason.NONE,)),
+            Cause(("memory", "conntrack", "neighbors"), reasons=(Reason.NONE,)),
         ),
     ),
     Kind(

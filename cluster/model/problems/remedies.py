@@ -41,6 +41,11 @@ REMEDIES: Mapping[str, str] = {
         "Raise deploy.resources.limits.memory, or run `hivewire service update --limit-memory SIZE "
         "{service}`"
     ),
+    Reason.HOST_OUT_OF_MEMORY: (
+        "Add memory to the node, or move or limit its largest tasks, which `hivewire stats` shows. "
+        "Reservations (deploy.resources.reservations.memory) keep the scheduler from overfilling "
+        "a node"
+    ),
     Reason.CONSTRAINTS: (
         "Activate a node that meets the constraints, label one with `hivewire node update "
         "--label-add KEY=VALUE NODE`, or change the constraints (deploy.placement)"

@@ -8,16 +8,20 @@ import socket
 from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from cluster.linux import syscalls
+from cluster.linux import apparmor, syscalls
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.node import GOSSIP_PORT
 from cluster.model.problems import Problem, problem
 from cluster.node.member import conditions
 from cluster.node.storage import state_file
-from cluster.node.storage.config import CONTROL_PORT, NodeConfig
+from cluster.node.storage.config import CONTROL_PORT, TASKS_DIRECTORY, NodeConfig
 from cluster.runtime import seccomp
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.features import missing_programs
+from cluster.runtime.shim.main import ALIVE
+from cluster.runtime.stats import command_pid
+from cluster.runtime.supervision import apparmor_profile
+from cluster.runtime.supervision.shim_lock import shim_pid
 from dataplane.kernel import encryption, preflight
 from dataplane.kernel.host import firewalls
 from dataplane.kernel.listeners import listening_programs
@@ -66,6 +70,22 @@ def check_before_joining(hostname: str, config: NodeConfig) -> list[Problem]:
     if state_file.is_member(config.data_root):
         return []
     return _check_ports(hostname, () if config.gossip_port == GOSSIP_PORT else _GOSSIP)
+
+
+def check_apparmor(hostname: str, data_root: Path) -> list[Problem]:
+    """Return whether the tasks run under their profile, or nothing if AppArmor does not apply."""
+    if not apparmor_profile.applies():
+        return []
+    if obstacle := apparmor_profile.find_obstacle():
+        return [problem("apparmor-unavailable", hostname, finding=obstacle)]
+    unconfined: list[str] = []
+    for record in sorted((data_root / TASKS_DIRECTORY).glob(f"*/{ALIVE}")):
+        pid = command_pid(shim_pid(record.parent), record)
+        if apparmor.profile_of(pid) not in ("", apparmor.PROFILE):
+            unconfined.append(record.parent.name)
+    if unconfined:
+        return [problem("tasks-unconfined", hostname, tasks=", ".join(unconfined))]
+    return [problem("apparmor-ok", hostname)]
 
 
 def _check_ports(hostname: str, ignored: Container[tuple[str, int]]) -> list[Problem]:

@@ -41,7 +41,7 @@ from cluster.model.assignment import Assignment, ClusterInfo
 from cluster.model.errors import UnavailableError
 from cluster.model.faults import Fault, FaultBoard, FaultKind, FaultTimer
 from cluster.model.ids import NodeId, TaskId
-from cluster.model.node import Condition, NodeDescription, go_architecture
+from cluster.model.node import Condition, NodeDescription, go_architecture, reportable_conditions
 from cluster.model.protocol_level import without_newer_fields
 from cluster.model.task import Task
 from cluster.node.member.addresses import gossip_host
@@ -198,7 +198,9 @@ class Agent:
                     self._describer.describe(),
                     tunnel_key=self.driver.tunnel_key,
                     gossip_key=keys.public,
-                    conditions=self.monitor.stats.conditions,
+                    conditions=reportable_conditions(
+                        self.monitor.stats.conditions, self.info.level
+                    ),
                     faults=board.reportable(self.info.level),
                 ),
                 address=record.address,
@@ -386,7 +388,10 @@ class Agent:
         lasting = self._fault_timer.lasting(faults, now)
         self.board.set("data plane", map(self.tasks.network.diagnose, lasting))
         self.board.set("retained volumes", self._volumes.retained())
-        self.client.report_conditions(conditions, self.board.reportable(self.info.level))
+        level = self.info.level
+        self.client.report_conditions(
+            reportable_conditions(conditions, level), self.board.reportable(level)
+        )
 
     def _serving(self) -> Serving | None:
         serving = self.tasks.network.serving

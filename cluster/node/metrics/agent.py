@@ -105,7 +105,7 @@ CONDITIONS = metrics_of(
     Metric(
         MetricKind.GAUGE,
         "hivewire_node_condition",
-        "1 while this node reports `DiskPressure`, `ConntrackPressure` or `NeighborPressure`.",
+        "1 while this node reports a resource shortage, such as `DiskPressure`.",
         lambda s: {it.value: int(it in s.conditions) for it in Condition},
         ("condition",),
     ),

@@ -17,7 +17,7 @@ import socket
 import stat
 from collections.abc import Callable
 
-from cluster.linux import syscalls
+from cluster.linux import apparmor, syscalls
 from cluster.linux.kernel_paths import KERNEL_DIRECTORIES
 from cluster.linux.syscalls import CLONE_NEWCGROUP, CLONE_NEWNS, MNT_DETACH, MS_REC, MS_SLAVE
 from cluster.runtime.shim import binds, isolation, secret_mounts, terminal
@@ -165,19 +165,20 @@ def _forward_terminal(terminals: socket.socket, receiver: int) -> None:
 
 
 def _join_task(config: ShimConfig, groups: list[int], log: str) -> None:
-    """Join the task's cgroups and its user namespace, if any. Failing to join that is logged.
+    """Join the task's cgroups, AppArmor profile and user namespace. A failure is logged.
 
-    crun then runs as it does on a rootless node. If the OCI configuration named the namespace
-    instead, crun 1.8 would bind each mount without its submounts, which include the masks over the
-    node's private files.
+    If the OCI configuration named the namespace instead, crun 1.8 would bind each mount without its
+    submounts, which include the masks over the node's private files. If it named the profile, crun
+    1.14 would stack it on the host's profile for crun, through which host profiles still attach.
     """
-    for group in groups:
-        os.write(group, b"0")
-    if not config.has_user_namespace:
-        return
     try:
-        isolation.apply_limits_and_user_namespace(config)
-    except (StartError, ValueError) as error:
+        for group in groups:
+            os.write(group, b"0")
+        if config.has_apparmor:
+            apparmor.enter()
+        if config.has_user_namespace:
+            isolation.apply_limits_and_user_namespace(config)
+    except (StartError, OSError, ValueError) as error:
         with open(log, "w", encoding="utf-8") as file:
             file.write(str(error))
         raise

@@ -49,6 +49,7 @@ class ShimConfig:
         "files",
         "filter",
         "groups",
+        "has_apparmor",
         "has_user_namespace",
         "hidden",
         "homes",
@@ -81,6 +82,7 @@ class ShimConfig:
         directory: str = "",
         sandbox: str = "",
         has_user_namespace: bool = False,
+        has_apparmor: bool = False,
         root: str = HOST_ROOT,
         layer: str = "",
         is_volatile: bool = True,
@@ -120,6 +122,7 @@ class ShimConfig:
             sandbox: Path of the network namespace. If empty, the daemon's namespace is used.
             has_user_namespace: Whether the command joins the user namespace that owns its network
                 namespace. It does not start if that is the daemon's user namespace.
+            has_apparmor: Whether the command runs under the AppArmor profile of tasks.
             root: Directory that becomes the root file system, or `HOST_ROOT`. Empty for an exec
                 process, which joins an existing root.
             layer: Directory for the task's writable layer. If empty, the task writes to `root`
@@ -160,6 +163,7 @@ class ShimConfig:
         self.directory = directory
         self.sandbox = sandbox
         self.has_user_namespace = has_user_namespace
+        self.has_apparmor = has_apparmor
         self.root = root
         self.layer = layer
         self.is_volatile = is_volatile

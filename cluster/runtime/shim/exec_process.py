@@ -30,7 +30,7 @@ import signal
 import socket
 from collections.abc import Sequence
 
-from cluster.linux import syscalls
+from cluster.linux import apparmor, syscalls
 from cluster.linux.syscalls import (
     CLONE_NEWCGROUP,
     CLONE_NEWIPC,
@@ -121,6 +121,8 @@ def _start(
     config = receive(daemon)
     try:
         isolation.adjust_oom_score(config)
+        if config.has_apparmor:
+            apparmor.enter()
         groups = [os.open(path, os.O_WRONLY | os.O_CLOEXEC) for path in config.cgroups]
         pid = int(_read(f"{config.directory}/{ALIVE}"))
         task = _open_first_child(shim, pid) or _open_through_helper(config, daemon, shim, pid)

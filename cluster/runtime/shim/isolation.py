@@ -18,7 +18,7 @@ import resource
 import socket
 from collections.abc import Callable
 
-from cluster.linux import syscalls
+from cluster.linux import apparmor, syscalls
 from cluster.linux.syscalls import (
     CLONE_NEWCGROUP,
     CLONE_NEWIPC,
@@ -134,6 +134,8 @@ def _isolate(config: ShimConfig) -> None:
     syscalls.unshare(CLONE_NEWNS | CLONE_NEWUTS | CLONE_NEWIPC | CLONE_NEWCGROUP)
     _set_sysctls(config)
     adjust_oom_score(config)
+    if config.has_apparmor:
+        apparmor.enter()
     # An unprivileged user has a quota of 200 keyrings. Failure is safe: tasks cannot use keyrings.
     with contextlib.suppress(OSError):
         syscalls.join_new_session_keyring()

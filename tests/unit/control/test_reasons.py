@@ -60,7 +60,9 @@ def test_words_of_other_reasons_change_neither_problem_nor_remedy(
         misleading = replace(plain, error=" ".join(words))
         kind, remedy = diagnosis(plain)
         assert diagnosis(misleading) == (kind, remedy)
-        assert is_out_of_memory(misleading) == (reason is Reason.OUT_OF_MEMORY)
+        assert is_out_of_memory(misleading) == (
+            reason in (Reason.OUT_OF_MEMORY, Reason.HOST_OUT_OF_MEMORY)
+        )
         if reason in REMEDIES:
             assert remedy == task_remedy(reason, "web")  # the client's
 

@@ -19,9 +19,11 @@ from cluster.model.standalone import (
     RestartMode,
 )
 from cluster.model.task import (
+    HOST_OUT_OF_MEMORY,
     OUT_OF_MEMORY,
     RESTARTING,
     Health,
+    Reason,
     Task,
     TaskState,
     TaskStatus,
@@ -185,3 +187,18 @@ async def test_unhealthy_container_keeps_running(tmp_path: Path) -> None:
         bench.runtime.finish(BOX.id, 137, OUT_OF_MEMORY)
         await asyncio.sleep(0.01)
     assert bench.events == ["create", "start", "health_status: unhealthy", "oom", "die"]
+
+
+@pytest.mark.parametrize(("level", "reason"), [(3, Reason.EXITED), (4, Reason.HOST_OUT_OF_MEMORY)])
+@virtual
+async def test_hosts_shortage_has_a_reason_that_the_managers_know(
+    tmp_path: Path, level: int, reason: Reason
+) -> None:
+    bench = Bench(tmp_path)
+    async with bench.task_manager() as task_manager:
+        await start(bench, task_manager, replace(BOX, container=ContainerSettings()))
+        task_manager.set_cluster_info(replace(info(A), level=level))
+        bench.runtime.finish(BOX.id, 137, HOST_OUT_OF_MEMORY)
+        await wait_until(lambda: is_ended(bench.status(BOX.id).state))
+    assert bench.status(BOX.id).reason is reason
+    assert "the host ran out of memory" in bench.status(BOX.id).error

@@ -82,7 +82,7 @@ def adjusted_oom_score() -> Generator[None]:
 @pytest.mark.parametrize("kind", ["container", "directory"])
 async def test_oom_killer_prefers_tasks_to_the_daemon(harness: Harness, kind: str) -> None:
     assert "\nOOMScoreAdjust=-900\n" in (CHECKOUT / "deploy/package/hivewire.service").read_text()
-    assert await harness.run(kind, f"cat {OOM_SCORE}") == "0\n", "tasks do not inherit the score"
+    assert await harness.run(kind, f"cat {OOM_SCORE}") == f"{task_score()}\n"
 
 
 @pytest.mark.usefixtures("adjusted_oom_score")
@@ -93,8 +93,13 @@ async def test_shim_keeps_the_daemons_oom_score_and_exec_gets_the_tasks(
     """Health checks are exec commands."""
     task = await harness.start(kind)
     for _ in range(2):  # the second command reuses the process that started the first
-        assert await harness.execute(task, f"cat {OOM_SCORE}") == "0\n"
+        assert await harness.execute(task, f"cat {OOM_SCORE}") == f"{task_score()}\n"
     assert oom_scores(f"hw-{task.task_id}") == {oom_score(os.getpid())}
+
+
+def task_score() -> int:
+    """Return the score of a task without data, which is 0 under the packaged unit."""
+    return min(1000, oom_score(os.getpid()) + 900)
 
 
 def oom_score(pid: int) -> int:
