@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.formats.images.image import Image
-from cluster.model.task import OUT_OF_MEMORY, LogStream, Reason
+from cluster.model.task import HOST_OUT_OF_MEMORY, OUT_OF_MEMORY, LogStream, Reason
 from cluster.model.task_data import NO_DATA, TaskData
 from cluster.runtime.base import (
     Exec,
@@ -264,7 +264,13 @@ class MemoryRuntime:
     def finish(self, task_id: str, code: int, message: str = "", signal: int | None = None) -> None:
         """Simulate that a running task exits on its own with `code`."""
         self._tasks[task_id].end(
-            Exit(code, message, signal, is_out_of_memory=message == OUT_OF_MEMORY)
+            Exit(
+                code,
+                message,
+                signal,
+                is_out_of_memory=message in (OUT_OF_MEMORY, HOST_OUT_OF_MEMORY),
+                is_host_shortage=message == HOST_OUT_OF_MEMORY,
+            )
         )
 
 
