@@ -29,8 +29,8 @@ MESSAGE_BYTES_MAX = 128 * 1024
 WINDOW = 8
 CREDITS_PER_BATCH = WINDOW // 2
 """Credits are sent together, which wakes the sender less often. It keeps the rest of the window."""
-BUFFER_BYTES = 4 * MESSAGE_BYTES_MAX
-"""Size of the buffers on either side, with which one turn of the event loop moves several messages.
+BUFFER_BYTES = 2 * MESSAGE_BYTES_MAX
+"""Size of the buffers on either side. It bounds a tunnel's work in one turn of the event loop.
 
 The channel gets its buffer with the first full message, so an idle tunnel does not pay for it.
 """

@@ -24,6 +24,8 @@ from cluster.model.node import Node, node_name
 from cluster.model.syntax.text import loggable
 
 READ_BYTES_MAX = 256 * 1024
+CHUNKS_PER_TURN_MAX = 64
+"""Limit on the chunks of a response in one turn of the event loop. One read can hold 40,000."""
 HEAD_BYTES_MAX = 32 * 1024
 
 RESPONSE_BYTES_MAX = 8 * 1024 * 1024
@@ -106,8 +108,12 @@ class NodeCall:
             while data := await self._read():
                 yield data
             return
+        chunks = 0
         while isinstance(event := await self._next_event(), h11.Data):
             yield bytes(event.data)
+            chunks += 1
+            if chunks % CHUNKS_PER_TURN_MAX == 0:
+                await asyncio.sleep(0)
 
     async def _write(self, event: h11.Request | h11.Data | h11.EndOfMessage) -> None:
         self.writer.write(self._http.send(event))

@@ -1,13 +1,19 @@
-"""Keeps aiohttp's Python parser from withholding the end of a chunked body.
+"""Corrects aiohttp's Python parsers of chunked bodies and of WebSocket frames.
 
 In aiohttp 3.14, a request to pause stays set if the buffer fills up with the end of a chunk. After
 the reader has emptied the buffer, the parser therefore sets the next input aside, and nothing
 resumes it. If that input was the last, the reader waits forever.
+
+aiohttp also accepts any number of empty fragments of a WebSocket message. No limit on messages
+would count them, although they occupy the event loop. Nodes never fragment a message.
 """
 
 from typing import Any
 
-from aiohttp import http_parser
+from aiohttp import WebSocketError, WSCloseCode, http_parser
+from aiohttp._websocket.reader_py import WebSocketReader
+
+_handle_frame = vars(WebSocketReader)["_handle_frame"]
 
 
 class _PayloadParser(http_parser.HttpPayloadParser):
@@ -16,6 +22,13 @@ class _PayloadParser(http_parser.HttpPayloadParser):
         return super().feed_data(*args, **kwargs)
 
 
-def patch_payload_parser() -> None:
-    """Make all HTTP servers and clients of this process use the corrected parser."""
+def _handle_whole_message(reader: WebSocketReader, is_final: bool, *frame: object) -> None:
+    if not is_final:
+        raise WebSocketError(WSCloseCode.PROTOCOL_ERROR, "fragmented WebSocket message")
+    _handle_frame(reader, is_final, *frame)
+
+
+def patch_parsers() -> None:
+    """Make all HTTP servers and clients of this process use the corrected parsers."""
+    setattr(WebSocketReader, "_handle_frame", _handle_whole_message)  # noqa: B010  (a method)
     setattr(http_parser, "HttpPayloadParser", _PayloadParser)  # noqa: B010  (it names a type)

@@ -17,7 +17,7 @@ from tests.simulation.simulator import probes
 from tests.simulation.simulator.launcher import RANDOM_FAULTS, Request, Result
 
 with aiohttp_environment():
-    from cluster.node.process.http_parser import patch_payload_parser
+    from cluster.node.process.http_parser import patch_parsers
     from tests.simulation.simulator.report import format_timeline
     from tests.simulation.simulator.world import World
 
@@ -73,7 +73,7 @@ def run_in_child(request: Request, root: Path) -> bytes:
 
 
 def main() -> None:
-    patch_payload_parser()  # as the daemon does
+    patch_parsers()  # as the daemon does
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit())
     for line in sys.stdin.buffer:
         with tempfile.TemporaryDirectory(prefix="hivewire-simulation-") as root:

@@ -34,6 +34,17 @@ async def test_truncated_response_is_rejected() -> None:
             await read(RESPONSE[:length])
 
 
+async def test_tiny_chunks_do_not_hold_the_event_loop() -> None:
+    turns = 0
+    async with asyncio.TaskGroup() as group:
+        reading = group.create_task(read(RESPONSE.replace(b"2\r\nhi\r\n", b"1\r\nx\r\n" * 6400)))
+        while not reading.done():
+            await asyncio.sleep(0)
+            turns += 1
+    assert reading.result() == b"x" * 6400
+    assert turns >= 100
+
+
 async def test_unrequested_upgrade_is_rejected() -> None:
     with pytest.raises(UnavailableError):
         await read(b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n")
