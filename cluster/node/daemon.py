@@ -29,7 +29,7 @@ from cluster.model.faults import IMAGE_STORE, TASK_DIRECTORIES, Fault, FaultKind
 from cluster.node.linux_host import LinuxHost
 from cluster.node.node import Node
 from cluster.node.process import http_log, memory_tuning, open_files, pasta, rootless, systemd
-from cluster.node.process.http_parser import patch_payload_parser
+from cluster.node.process.http_parser import patch_parsers
 from cluster.node.storage import directories, state_file
 from cluster.node.storage.config import TASKS_DIRECTORY, NodeConfig
 from cluster.node.storage.configured_paths import ConfiguredPaths, monitored_paths
@@ -93,7 +93,7 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     files_max -= tcp_port.DESCRIPTORS_MAX if config.api_listen else 0
     node = Node(config, LinuxHost(config), files_max)
     http_log.install_filters()
-    patch_payload_parser()
+    patch_parsers()
     memory_tuning.after_start()
     tasks_disk = MonitoredDisk(config.data_root / TASKS_DIRECTORY, node.storage)
     with monitoring_data_root(config.data_root, node.board):
