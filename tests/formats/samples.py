@@ -5,7 +5,6 @@ The archive contains:
     data/, images/       the data root and the image store of a locked manager
     state                the cluster state that results from its Raft log
     backup, export.tar   the output of `swarm backup` and `volume export`
-    move                 a volume move's stream of the same volume
     config/              the client's configuration directory
     texts.json           keys, tokens and checksums that commands have printed
 """
@@ -23,7 +22,6 @@ from pathlib import Path
 from cluster.consensus.recovery import replay_log
 from cluster.consensus.storage.files import DiskDirectory
 from cluster.formats.local_cluster import Layout
-from cluster.linux.confinement import helper_command
 from cluster.node.storage import state_file
 from cluster.node.storage.bootstrap import data_key
 from cluster.node.storage.config import RAFT_DIRECTORY
@@ -112,14 +110,11 @@ def _use(layout: Layout, directory: Path) -> dict[str, str]:
     volume = data_directory(layout.data_root(node), VOLUME)
     _fill(volume)
     (directory / "export.tar").write_bytes(hivewire(f"volume export {VOLUME}"))
-    (directory / "move").write_bytes(_helper("pack", volume))
     hivewire("swarm backup --quiet backup")
     texts = {
         "backup_key": hivewire("swarm backup-key"),
         "unlock_key": hivewire("swarm unlock-key --quiet"),
         "join_token": hivewire("swarm join-token --quiet worker"),
-        "volume_usage": _helper("measure", volume),
-        "volume_digest": _helper("digest", volume),
     }
     return {name: text.decode().strip() for name, text in texts.items()}
 
@@ -133,7 +128,3 @@ def _fill(volume: Path) -> None:
     with (volume / "sparse").open("wb") as file:
         file.seek(1 << 20)
         file.write(b"end")
-
-
-def _helper(verb: str, volume: Path) -> bytes:
-    return subprocess.check_output(helper_command("cluster.volumes.archive", verb, str(volume)))

@@ -1,12 +1,13 @@
 """The `/hivewire/volume-moves` route, with which a manager copies volumes between nodes.
 
 The manager that receives the request reads the data from the source node and sends it to the target
-node. It reports progress to the client as `MoveProgress` lines, and aborts the move if the client
+node, while the tasks still run, and stops them only for the last changes (`volume_relay`). It
+reports progress to the client as `MoveProgress` lines, and aborts the move if the client
 disconnects. It also keeps renewing a lease in the cluster state. If this manager fails, the lease
 expires, which aborts the move too.
 
 In this module, the "users" of a volume are the tasks that mount it. See
-`docs/decisions/0024-volume-moves.md`.
+`docs/design/volume-exports.md`.
 
 Invariants: the source volume is never modified. The cluster records the target as the volume's new
 node only after all copies are verified and flushed to the target's disk.
@@ -14,10 +15,9 @@ node only after all copies are verified and flushed to the target's disk.
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from urllib.parse import urlencode
 
 import msgspec
 from aiohttp import web
@@ -25,6 +25,7 @@ from aiohttp import web
 from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import ungrouped
 from cluster.aio.waiting import wait_until
+from cluster.api.admin.volume_relay import open_relay
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.lookup import find_node
@@ -38,12 +39,12 @@ from cluster.control.volumes.moves import LEASE_S, check_move, volume_group
 from cluster.formats.volumes.driver import check_name
 from cluster.images.peers.holdings import complete_images
 from cluster.images.spares import SpareStore
-from cluster.linux.file_tree import TreeUsage
 from cluster.model.container import is_container_image
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import new_id
 from cluster.model.local_image import digest_of
 from cluster.model.node import Availability, Node, NodeState, node_name
+from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, slot_name
 from cluster.model.volume import VolumeMove, slot_key
@@ -58,7 +59,6 @@ from cluster.volumes.catalog import Volume
 
 logger = logging.getLogger(__name__)
 
-PROGRESS_PERIOD_S = 0.25
 RENEW_PERIOD_S = LEASE_S / 10
 RETRY_S = 0.5
 STOP_MARGIN_S = 60.0
@@ -67,7 +67,6 @@ STOP_MARGIN_S = 60.0
 The total timeout is this margin plus the longest stop grace period of those tasks.
 """
 START_TIMEOUT_S = 120.0
-VOLUME_BYTES_MAX = 2**60
 type _Check = Callable[[Snapshot], None]
 
 routes = RouteTable()
@@ -271,39 +270,36 @@ class _Mover:
     async def _transfer(self) -> None:
         self._lease.check_nodes(self._backend.snapshot())
         async with self._lease.supervised():
-            sizes = await self._plan()
-            staging = f"{self._staging}?size={sum(sizes.values())}"
-            async with self._target.request("POST", staging):
+            await self._plan()
+            async with open_relay(self._source, self._target, self._lease.move) as relay:
                 await self._pull_images()
+                await relay.catch_up(self._report_step)
                 await self._stop_users()
-                for name in sizes:
-                    await self._copy(name)
-                for name in sizes:
-                    await self._verify(name)
+                await relay.finish(self._report_step)
                 await self._install()
             self._outcome = "No data was lost: `hivewire volume ls` shows which copy is current"
 
-    async def _plan(self) -> dict[str, int]:
-        """Check the move without stopping anything, and return each volume's size in bytes."""
+    async def _plan(self) -> None:
+        """Find all volumes of the move, and check it without stopping anything."""
+        nodes = self._backend.snapshot().nodes
+        for node in (nodes[self._source.id], nodes[self._target.id]):
+            if node.description.protocol_level == PREVIOUS_LEVEL:  # COMPAT(0.6): it cannot catch up
+                raise ConflictError(
+                    f"node {node_name(node)} runs an older release. Upgrade it first, or use "
+                    "`hivewire volume export` and `hivewire volume restore`"
+                )
         present, taken = await volume_names(self._source), await volume_names(self._target)
         names = volume_group(self._backend.snapshot(), self._name, self._source.id, present - taken)
         self._lease.move = replace(self._lease.move, volumes=names)
         self._check_target(taken)
-        sizes: dict[str, int] = {}
         for name in names:
             if name.startswith("/") or "{{" in name:
                 raise ConflictError(
                     f"the tasks that use volume {self._name} also mount {name}, which cannot "
                     "be moved because it is a host path or has a templated name"
                 )
-            sizes[name] = (await self._measure(name)).allocated_bytes
         if others := ", ".join(names[1:]):
             await self._report(MoveProgress(f"Also moving {others}, which the same tasks use"))
-        return sizes
-
-    async def _measure(self, name: str) -> TreeUsage:
-        usage = await self._source.get(f"{EXPORT_PATH}/{name}/size", TreeUsage)
-        return TreeUsage(*(min(max(1, it), VOLUME_BYTES_MAX) for it in usage))
 
     def _check_move(self, snapshot: Snapshot) -> None:
         self._lease.check_nodes(snapshot)
@@ -352,41 +348,6 @@ class _Mover:
             await self._report(MoveProgress(f"Stopping {_slots(users)}"))
         await self._lease.begin(self._check_move)
 
-    async def _copy(self, name: str) -> None:
-        """Copy a volume whose tasks have stopped. The target accepts no more than its size now."""
-        usage = await self._measure(name)
-        size_bytes, query = usage.allocated_bytes, urlencode(usage._asdict())
-        status, clock = f"Copying {name}", asyncio.get_running_loop().time
-
-        async def counted(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-            copied_bytes, due_at = 0, clock()
-            async for chunk in chunks:
-                if clock() >= due_at:
-                    await self._report(
-                        MoveProgress(status, min(copied_bytes, size_bytes), size_bytes)
-                    )
-                    due_at = clock() + PROGRESS_PERIOD_S
-                copied_bytes += len(chunk)
-                yield chunk
-
-        async with (
-            self._source.request("GET", f"{EXPORT_PATH}/{name}/data") as data,
-            self._target.request("PUT", f"{self._staging}/{name}/data?{query}", counted(data)),
-        ):
-            await self._report(MoveProgress(status, size_bytes, size_bytes))
-
-    async def _verify(self, name: str) -> None:
-        """Compare the digests of both copies, which also detects writes to the source meanwhile."""
-        await self._report(MoveProgress(f"Verifying {name}"))
-        async with asyncio.TaskGroup() as group:
-            original = group.create_task(self._source.get(f"{EXPORT_PATH}/{name}/digest", str))
-            copy = group.create_task(self._target.get(f"{self._staging}/{name}/digest", str))
-        if original.result() != copy.result():
-            raise ConflictError(
-                f"the copy of {name} differs from the original. Check that no other process "
-                "writes to it, and that the target's file system supports its metadata"
-            )
-
     async def _install(self) -> None:
         names = self._lease.move.volumes
         entries = {it: await self._source.get(f"{EXPORT_PATH}/{it}", Volume) for it in names}
@@ -413,6 +374,9 @@ class _Mover:
             command = f"hivewire service ps --no-trunc {services}"
             text = f"{result}\nNot running yet: {_slots(late)}. See `{command}`"
             await self._report(MoveProgress(error=text))
+
+    async def _report_step(self, status: str, current_bytes: int, total_bytes: int) -> None:
+        await self._report(MoveProgress(status, current_bytes, total_bytes))
 
     async def _report(self, progress: MoveProgress) -> None:
         await self._write(msgspec.json.encode(progress) + b"\n")

@@ -7,25 +7,26 @@ that fails therefore leaves no partial copy behind. Tasks can mount the copy onl
 """
 
 import asyncio
-from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from functools import partial, wraps
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import cast
 
 import msgspec
 from aiohttp import web
 
-from cluster.aio.process_exit import kill_and_wait
-from cluster.aio.process_output import read_output
-from cluster.api.backend.interfaces import Backend
+from cluster.api.admin.volume_helpers import (
+    ended_task_ids,
+    find_volume,
+    reporting_disk_errors,
+    unpack_request,
+    wait_until_unused,
+)
+from cluster.api.admin.volume_snapshots import Session, SnapshotRequest, start_snapshot
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.engine.volumes import ended_tasks
-from cluster.api.http.request import json_response, query_flag, read_body_untrusted
-from cluster.api.http.routes import BackendHandler, PerServer, RouteTable
+from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import (
-    read_chunks,
     stream,
     stream_written,
     while_connected,
@@ -34,30 +35,15 @@ from cluster.control.volumes.removal import VolumeRemoval
 from cluster.formats.engine_api.fields import UINT64_MAX, Fields
 from cluster.formats.engine_api.values import parse_bounded_int
 from cluster.formats.images.image import AccessDeniedError, ImageError, LoginRequiredError
-from cluster.formats.volumes.tar_format import FORMAT, read_hostnames_untrusted
-from cluster.linux.confinement import helper_command
-from cluster.linux.file_tree import TreeUsage
+from cluster.formats.volumes.tar_format import SINGLE_PASS_FORMAT
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.volumes.catalog import ANONYMOUS, Volume
+from cluster.volumes.snapshot import Command
 
 EXPORT_PATH = "/hivewire/volume-exports"
 STAGING_PATH = "/hivewire/volume-staging"
 IMAGE_PATH = "/hivewire/volume-images"
-RESULT_BYTES_MAX = 8 * 1024**2
-"""Size limit of a helper's result. The largest is the labels of an archive, as escaped JSON."""
-HELPERS_MAX = 8
-"""The maximum number of child processes that pack, unpack, measure or hash volumes at once.
 
-Further requests are rejected instead of queued. A move needs a process on both of its nodes, so two
-moves in opposite directions could otherwise wait for each other forever.
-"""
-RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 50, 0.2
-"""How many times, and at what interval, to check that no task uses a volume before reading it.
-
-The node may still be cleaning up a task that the managers have already deleted.
-"""
-
-_HELPERS = PerServer(lambda: asyncio.Semaphore(HELPERS_MAX))
 routes = RouteTable()
 
 
@@ -72,101 +58,57 @@ class ImageRequest(msgspec.Struct):
     """Whether a manager supplies the image to the tasks if the registry denies access."""
 
 
-def _reporting_disk_errors(handler: BackendHandler) -> BackendHandler:
-    @wraps(handler)
-    async def reporting(backend: Backend, request: web.Request) -> web.StreamResponse:
-        try:
-            return await handler(backend, request)
-        except OSError as error:
-            raise ConflictError(str(error)) from error
-
-    return reporting
-
-
 @routes.get(EXPORT_PATH + "/{name}")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def describe(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with a volume's metadata, such as its name and labels."""
     return json_response(await _find(backend, request))
 
 
+# COMPAT(0.6): its managers begin a move with this request, before they stop any task.
 @routes.get(EXPORT_PATH + "/{name}/size")
-@_reporting_disk_errors
-async def measure(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with a volume's size, or with an error if it cannot be moved.
-
-    The size is the array of a `TreeUsage`.
-    """
-    directory = backend.volumes.mount_point(await _find(backend, request))
-    return await _query(backend, request, "measure", directory)
+async def refuse_old_move(_backend: LocalNode, _request: web.Request) -> web.Response:
+    """Refuse a volume move that a manager of the previous release runs."""
+    raise ConflictError("the manager runs an older release; upgrade it, and then move the volume")
 
 
-@routes.get(EXPORT_PATH + "/{name}/digest")
-@routes.get(STAGING_PATH + "/{move}/{name}/digest")
-@_reporting_disk_errors
-async def digest(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with the SHA-256 of a volume's files and their metadata, to verify a copy.
-
-    On the source node, this hashes the original volume, which no task may be using. On the
-    target node, it hashes the received copy.
-    """
-    locate = _staged if "move" in request.match_info else _unused
-    return await _query(backend, request, "digest", await locate(backend, request))
-
-
-@routes.get(EXPORT_PATH + "/{name}/data")
-@_reporting_disk_errors
-async def export(backend: LocalNode, request: web.Request) -> web.StreamResponse:
-    """Stream the contents of a volume that no task is using, as an archive."""
-    return await _stream_output(backend, request, "pack", await _unused(backend, request))
-
-
+# COMPAT(0.6): its clients export with this route, and check themselves that no task is running.
 @routes.get(EXPORT_PATH + "/{name}/archive")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def export_archive(backend: LocalNode, request: web.Request) -> web.StreamResponse:
-    """Stream a volume as the tar archive of `volume export`, even if tasks are using it.
+    """Stream one pass over a volume as an archive of format 1, even if tasks are using it.
 
     The query parameter `hostnames` is the JSON object of that name in the archive's manifest. Only
-    the managers know it. If the volume changes meanwhile, the archive ends without its checksum and
-    the connection is cut, unless the parameter `live` is set.
+    the managers know it.
 
     Raises:
         InvalidArgumentError: If `hostnames` is invalid.
     """
     try:
-        hostnames = read_hostnames_untrusted(
-            msgspec.json.decode(request.query.get("hostnames", "{}"), type=dict[str, str])
-        )
+        hostnames = msgspec.json.decode(request.query.get("hostnames", "{}"), type=dict[str, str])
     except (ValueError, msgspec.DecodeError) as error:
         raise InvalidArgumentError(f"invalid parameter hostnames: {error}") from error
-    volume = await _find(backend, request)
-    directory = backend.volumes.mount_point(volume)
-    async with _helper(backend, request, "measure", directory) as process:
-        usage = TreeUsage(*msgspec.json.decode(await while_connected(request, _finish(process))))
-    is_live = query_flag(request, "live")
-    manifest = {
-        "format": FORMAT,
-        "exported_at": int(backend.now()),
-        "name": volume.name,
-        "labels": volume.labels,
-        "size_bytes": usage.allocated_bytes,
-        "hostnames": hostnames,
-        "is_checked": not is_live,
-    }
-    verb = "export-live" if is_live else "export"
-    return await _stream_output(backend, request, verb, directory, msgspec.json.encode(manifest))
+    wanted = SnapshotRequest((await _find(backend, request)).name, hostnames, is_live=True)
+
+    async def chunks(session: Session) -> AsyncIterator[bytes]:
+        for command in (Command.PASS, Command.END):
+            async for chunk in session.run(command):
+                yield chunk
+
+    async with start_snapshot(backend, request, wanted, SINGLE_PASS_FORMAT) as session:
+        return await stream(request, "application/octet-stream", chunks(session))
 
 
 @routes.get(EXPORT_PATH + "/{name}/users")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def list_users(backend: LocalNode, request: web.Request) -> web.Response:
     """Respond with the IDs of the tasks that mount a volume: `All`, and those that are `Active`."""
     users = set(await backend.volumes.users((await _find(backend, request)).name))
-    return json_response({"All": sorted(users), "Active": sorted(users - _ended(backend))})
+    return json_response({"All": sorted(users), "Active": sorted(users - ended_task_ids(backend))})
 
 
 @routes.post(EXPORT_PATH + "/{name}/departed")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def set_departed(backend: LocalNode, request: web.Request) -> web.Response:
     """Record that the `Slots` in the body, and no others, now have the volume on another node."""
     slots = Fields(await read_body_untrusted(request)).texts("Slots")
@@ -175,7 +117,7 @@ async def set_departed(backend: LocalNode, request: web.Request) -> web.Response
 
 
 @routes.post(IMAGE_PATH)
-@_reporting_disk_errors
+@reporting_disk_errors
 async def ensure_image(backend: LocalNode, request: web.Request) -> web.Response:
     """Pull the image of an `ImageRequest`, unless this node already has it.
 
@@ -209,7 +151,7 @@ async def _obtain(backend: LocalNode, wanted: ImageRequest) -> None:
 
 
 @routes.post(STAGING_PATH + "/{move}")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def open_staging(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     """Create the temporary directory that receives the volumes of one move.
 
@@ -221,38 +163,26 @@ async def open_staging(backend: LocalNode, request: web.Request) -> web.StreamRe
         return await stream_written(request, {}, lambda _: asyncio.Future[None]())
 
 
-@routes.put(STAGING_PATH + "/{move}/{name}/data")
 @routes.put(STAGING_PATH + "/{move}/{name}/archive")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def receive(backend: LocalNode, request: web.Request) -> web.Response:
     """Unpack the volume archive in the request body into the move's temporary directory.
 
-    For `data`, the query parameters `size_bytes`, `allocated_bytes` and `inodes` are the volume's
-    measured size, which the archive must not exceed. For `archive`, the body is an export, and the
-    response has its labels. The files are flushed to disk before the response.
+    The response has the archive's labels. The files are flushed to disk before it.
+
+    Raises:
+        ConflictError: If the archive is invalid, or is that of a single file.
     """
-
-    async def write(process: Process) -> bytes:
-        pipe = cast("asyncio.StreamWriter", process.stdin)
-        with suppress(ConnectionError):  # the helper reports the cause
-            async for chunk in request.content.iter_any():
-                pipe.write(chunk)
-                await pipe.drain()
-        pipe.close()
-        return await _finish(process)
-
     directory = await _staged(backend, request)
-    await asyncio.to_thread(directory.mkdir, parents=True)
-    usage = (parse_bounded_int(request.query.get(it, ""), UINT64_MAX) for it in TreeUsage._fields)
-    verb = "restore" if request.path.endswith("/archive") else "unpack"
-    async with _helper(
-        backend, request, verb, directory, *(str(it or 0) for it in usage)
-    ) as process:
-        return json_response(msgspec.Raw(await while_connected(request, write(process)) or b"null"))
+    await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
+    unpacked = await unpack_request(backend, request, directory)
+    if unpacked.is_file:
+        raise ConflictError("invalid volume archive: expected a directory, not a single file")
+    return json_response(unpacked.labels)
 
 
 @routes.post(STAGING_PATH + "/{move}/{name}")
-@_reporting_disk_errors
+@reporting_disk_errors
 async def install(backend: LocalNode, request: web.Request) -> web.Response:
     """Turn a copy in the move's temporary directory into a volume that tasks can mount.
 
@@ -280,96 +210,21 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
     is_kept = False
     if kept_as := request.query.get("keep"):
         with suppress(NotFoundError):
-            await _unused(backend, request)
+            await wait_until_unused(backend, safe.name)
     async with backend.volumes.replacement_lock(safe.name):
         # The manager may have hung for longer than its lease before it sent this request.
         await backend.request_removal(VolumeRemoval(safe.name, move=request.match_info["move"]))
         if kept_as:
             await _staged(backend, request)  # fails if the manager has given up
-            is_kept = await backend.volumes.set_aside(safe.name, kept_as, _ended(backend))
+            is_kept = await backend.volumes.set_aside(safe.name, kept_as, ended_task_ids(backend))
         await backend.volumes.install(request.match_info["move"], safe)
     return json_response(is_kept)
 
 
 async def _find(backend: LocalNode, request: web.Request) -> Volume:
-    volume = await backend.volumes.find(request.match_info["name"])
-    if volume.options:
-        raise ConflictError(
-            f"volume {volume.name} has driver options, so its data is stored outside the node's "
-            "volume directory, and cannot be moved, exported or replaced"
-        )
-    return volume
-
-
-async def _unused(backend: LocalNode, request: web.Request) -> Path:
-    """Return a volume's directory once no local task uses it.
-
-    The check is local because the managers may not know every such task.
-    """
-    store, volume = backend.volumes, await _find(backend, request)
-    for _ in range(RELEASE_ATTEMPTS_MAX):
-        users = set(await store.users(volume.name))
-        if users <= _ended(backend):
-            return store.mount_point(volume)
-        await asyncio.sleep(RELEASE_RETRY_S)
-    raise ConflictError(f"volume {volume.name} is still in use")
-
-
-def _ended(backend: LocalNode) -> set[str]:
-    return {task.id for task in ended_tasks(backend)}
+    return await find_volume(backend, request.match_info["name"])
 
 
 async def _staged(backend: LocalNode, request: web.Request) -> Path:
     match = request.match_info
     return await backend.volumes.staged(match["move"], match["name"])
-
-
-async def _query(
-    backend: LocalNode, request: web.Request, verb: str, directory: Path
-) -> web.Response:
-    async with _helper(backend, request, verb, directory) as process:
-        return json_response(msgspec.Raw(await while_connected(request, _finish(process))))
-
-
-async def _stream_output(
-    backend: LocalNode, request: web.Request, verb: str, directory: Path, stdin: bytes = b""
-) -> web.StreamResponse:
-    async def read(process: Process) -> AsyncIterator[bytes]:
-        pipe = cast("asyncio.StreamWriter", process.stdin)
-        pipe.write(stdin)
-        pipe.close()
-        async for chunk in read_chunks(cast("asyncio.StreamReader", process.stdout)):
-            yield chunk
-        await _finish(process)
-
-    async with _helper(backend, request, verb, directory) as process:
-        return await stream(request, "application/octet-stream", read(process))
-
-
-@asynccontextmanager
-async def _helper(
-    backend: LocalNode, request: web.Request, verb: str, directory: Path, *arguments: str
-) -> AsyncGenerator[Process]:
-    if _HELPERS.of(request).locked():
-        raise ConflictError(
-            f"{HELPERS_MAX} volumes are already being copied to or from this node, which is "
-            "the limit; try again when one has finished"
-        )
-    command = helper_command("cluster.volumes.archive", verb, str(directory), *arguments)
-    await backend.volumes.disks.check_path(str(directory))  # never copy an empty mount point
-    async with _HELPERS.of(request), backend.volumes.storage.watching(directory):
-        process = await asyncio.create_subprocess_exec(
-            *command, stdin=PIPE, stdout=PIPE, stderr=PIPE, env={}
-        )
-        try:
-            yield process
-        finally:
-            await kill_and_wait(process)
-
-
-async def _finish(process: Process) -> bytes:
-    output, errors = await read_output(process, RESULT_BYTES_MAX)
-    if process.returncode:
-        cause = errors.decode(errors="replace").strip().removeprefix("ValueError: ")
-        raise ConflictError(cause or "the helper process was killed")
-    return output

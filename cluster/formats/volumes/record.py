@@ -1,8 +1,8 @@
 """The metadata of a file in a volume, as volume moves and exports transfer it (pure)."""
 
-import json
 import stat
 from collections.abc import Iterable
+from enum import Enum, auto
 from typing import NamedTuple
 
 EXTENT_BYTES_MAX = 256 * 1024
@@ -16,6 +16,19 @@ type Extents = Iterable[tuple[int, bytes]]
 """The data of a regular file, as offsets and at most `EXTENT_BYTES_MAX` bytes at each of them."""
 
 
+class Action(Enum):
+    """The effect of a record on the entry with its name."""
+
+    CREATE = auto()
+    """Create it. It must not exist."""
+    REPLACE = auto()
+    """Create it in place of any other file. An existing directory keeps its contents."""
+    PATCH = auto()
+    """Set the size and metadata of a regular file, and overwrite the given extents."""
+    DELETE = auto()
+    """Delete it, with all its contents."""
+
+
 class Record(NamedTuple):
     """The metadata of one file or directory in a volume stream."""
 
@@ -23,7 +36,8 @@ class Record(NamedTuple):
     mode: int
     uid: int
     gid: int
-    atime_ns: int
+    atime_ns: int | None
+    """None in an export, whose bytes would otherwise change when a file is read."""
     mtime_ns: int
     attributes: dict[str, str]
     """Extended attributes, including ACLs, with hexadecimal values."""
@@ -33,6 +47,7 @@ class Record(NamedTuple):
     """If this file is a hard link, the absolute path of its target, which is earlier in the stream.
     """
     is_leaving: bool = False
+    action: Action = Action.CREATE
 
     @property
     def has_data(self) -> bool:
@@ -47,7 +62,3 @@ class Record(NamedTuple):
                     f"a volume with the extended attribute {key!r} (on {self.name!r}) cannot be "
                     "copied: only `user.*`, ACLs and file capabilities are supported"
                 )
-
-    def encode(self) -> bytes:
-        """Serialize the record as one line of JSON."""
-        return json.dumps(self).encode() + b"\n"

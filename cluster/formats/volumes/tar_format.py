@@ -1,49 +1,55 @@
-"""Encodes and decodes the files of `volume export`, on the node and in the client.
+"""Encodes and decodes the archive of one volume, on the node and in the client.
 
-A file is a POSIX pax archive with these members, in this order:
+An archive is a POSIX pax file with these members, in this order:
 
     volume.json    `format`, `exported_at` (Unix time), `name`, `labels`, approximate `size_bytes`,
-                   and optionally `hostnames`, such as {"shop_db.1": "3f2a9c0d1b7e"}, and
-                   `is_checked`, which is true if any change would have failed the export
-    data/...       the volume's files, depth first, with each directory before its contents
+                   and optionally `hostnames`, such as {"shop_db.1": "3f2a9c0d1b7e"}, and `is_file`,
+                   which is true if the source is a single file, stored as `data/file`
+    data/...       the first pass: the volume's files, depth first, each directory first
+    data/...       since format 2, any number of further passes, with the changes since the last
     sha256         the SHA-256 of all bytes before this member
 
-If the volume has changed, the stream instead ends with the member `files-changed-during-export`,
-which has the path of a changed file if one is known, and an invalid header.
+Each further pass starts with `data` again, and repeats the directories above each change. Its
+members replace earlier ones, as they do in tar. Two more kinds have no equivalent in tar:
 
-Invariant: a reader reaches the end of the top directory only if the whole file is intact.
+    changes/N.patch.OFFSET.SIZE/data/...    sets a file's size and metadata, and writes at OFFSET
+    changes/N.delete/data/...               deletes a file or a tree
+
+N only makes the names unique. The first of them follows `INCOMPLETE`, a hard link to a missing
+file, so that `tar x` fails.
+
+Invariant: a reader's iterator ends without an error only if the whole archive is intact.
 Source: pax(1); "Storing Sparse Files" (format 1.0) and `SCHILY.xattr` in GNU tar's manual;
 `docs/design/volume-exports.md`.
 """
 
 import hashlib
 import json
-import os
 import re
 import stat
 import tarfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from decimal import Decimal
-from itertools import chain
 from typing import IO, cast
 from urllib.parse import quote, unquote
 
-from cluster.formats.volumes.record import EXTENT_BYTES_MAX, Extents, Record
-from cluster.linux.tar_header import BoundedHeader
+from cluster.formats.volumes.record import EXTENT_BYTES_MAX, Action, Extents, Record
+from cluster.linux.tar_header import BoundedHeader, encode_header
 
-FORMAT = 1
+FORMAT = 2
+SINGLE_PASS_FORMAT = 1
+SINGLE_FILE = "file"
+"""The name under which the top directory holds a source that is a single file."""
 MANIFEST_BYTES_MAX = 128 * 1024
 HEADER_BYTES_MAX = 16 * 1024 * 1024
 """The limit on a member's path, extended attributes and sparse map together."""
-SPANS_MAX = 200_000
-"""The number of data ranges in a file after which the remaining holes are stored as zeros."""
 HOSTNAMES_MAX = 32
 """The number of replicas whose hostnames an export carries."""
 _OWNER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _DEFAULT_HOSTNAME = re.compile(r"[0-9a-f]{12}")
 _MANIFEST, _TOP, _CHECKSUM = "volume.json", "data", "sha256"
-_CHANGED = "files-changed-during-export"
-_PATH_CHARS_MAX = 200
+_WARNING = ("INCOMPLETE", "files changed during this export, so only hivewire can restore it")
+"""The name and the target of the hard link at which tar fails."""
+_CHANGE = re.compile(r"changes/[0-9]+\.(?:delete|patch\.([0-9]{1,19})\.([0-9]{1,19}))/")
 _XATTR = "SCHILY.xattr."
 _UTF8 = ("utf-8", "surrogateescape")
 _END = bytes(2 * tarfile.BLOCKSIZE)
@@ -61,12 +67,7 @@ _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError,
 
 
 class VolumeChangedError(ValueError):
-    """A volume has changed during its export. `path` names a changed file, or is empty."""
-
-    def __init__(self, path: str) -> None:
-        self.path = path[:_PATH_CHARS_MAX]
-        example = f", such as {self.path!r}" if path else ""
-        super().__init__(f"files may have changed during the export{example}")
+    """A volume has changed during its export."""
 
 
 class _Header(BoundedHeader):
@@ -90,47 +91,96 @@ def read_hostnames_untrusted(value: object) -> dict[str, str]:
     return cast("dict[str, str]", value)
 
 
-def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield an archive, given its JSON manifest and the output of `encode_member`.
+class ArchiveWriter:
+    """Encodes the members that enclose a volume's files, and computes the checksum."""
 
-    If `members` raises VolumeChangedError between two members, the archive ends with that error.
-    """
+    def __init__(self, manifest: bytes) -> None:
+        self._manifest = manifest
+        self._digest = hashlib.sha256()
 
-    def text_file(name: str, content: bytes) -> bytes:
+    def start(self) -> bytes:
+        """Return the first bytes of the archive."""
+        return self.add(self._text_file(_MANIFEST, self._manifest))
+
+    def add(self, piece: bytes) -> bytes:
+        """Note the next bytes of the archive, and return them."""
+        self._digest.update(piece)
+        return piece
+
+    def end(self) -> bytes:
+        """Return the last bytes of the archive."""
+        return self._text_file(_CHECKSUM, self._digest.hexdigest().encode()) + _END
+
+    def _text_file(self, name: str, content: bytes) -> bytes:
         info = tarfile.TarInfo(name)
         info.size = len(content)
-        info.mtime = json.loads(manifest.decode())["exported_at"]
+        info.mtime = json.loads(self._manifest.decode())["exported_at"]
         return info.tobuf() + _padded(content)
 
-    digest = hashlib.sha256()
-    try:
-        for piece in chain([text_file(_MANIFEST, manifest)], members):
-            digest.update(piece)
-            yield piece
-    except VolumeChangedError as error:
-        yield text_file(_CHANGED, error.path.encode(errors="replace")) + _INVALID_HEADER
-        raise
-    yield text_file(_CHECKSUM, digest.hexdigest().encode()) + _END
+
+def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield an archive, given its JSON manifest and the output of `encode_member`."""
+    writer = ArchiveWriter(manifest)
+    yield writer.start()
+    yield from map(writer.add, members)
+    yield writer.end()
 
 
 def encode_member(
-    path: str,
-    record: Record,
-    spans: Sequence[tuple[int, int]] = (),
-    descriptor: int = -1,
-    on_data: Callable[[int, bytes], None] | None = None,
+    path: str, record: Record, spans: Sequence[tuple[int, int]] = (), data: Iterable[bytes] = ()
 ) -> Iterator[bytes]:
-    """Yield one member of an archive. A file that shrinks meanwhile is padded with zeros.
+    """Yield the member that creates or replaces an entry.
 
     Args:
         path: The absolute path within the volume.
         record: The metadata of anything but a socket.
         spans: For a regular file, the start and end of each range that has data. All but the last
             must be whole blocks.
-        descriptor: The open regular file.
-        on_data: Called with each offset and the data that was read there.
+        data: The contents of those ranges, in pieces of which all but the last are whole blocks.
     """
-    info = tarfile.TarInfo(_TOP + path)
+    info = _info(_TOP + path, record)
+    data_bytes, sparse_map = sum([end - start for start, end in spans]), b""
+    if data_bytes < record.size_bytes and record.has_data:
+        sparse = {"major": 1, "minor": 0, "name": info.name, "realsize": record.size_bytes}
+        headers = {f"GNU.sparse.{key}": str(value) for key, value in sparse.items()}
+        info.pax_headers = {**info.pax_headers, **headers}
+        info.name = "GNUSparseFile.0/file"  # for programs that do not support the format
+        lines = "".join(f"{start}\n{end - start}\n" for start, end in spans)
+        sparse_map = _padded(f"{len(spans) + 1}\n{lines}{record.size_bytes}\n0\n".encode())
+    info.size = len(sparse_map) + data_bytes
+    yield encode_header(info) + sparse_map
+    yield from map(_padded, data)
+
+
+class ChangeEncoder:
+    """Encodes the members of one archive that plain tar cannot apply."""
+
+    def __init__(self) -> None:
+        self._count = 0
+
+    def patch(self, path: str, record: Record, offset: int, data: bytes) -> bytes:
+        """Return the member that gives a file the record's size and metadata, and writes to it."""
+        return self._encode(f"patch.{offset}.{record.size_bytes}", path, record, data)
+
+    def delete(self, path: str) -> bytes:
+        """Return the member that deletes an entry."""
+        return self._encode("delete", path, Record("", stat.S_IFREG, 0, 0, None, 0, {}), b"")
+
+    def _encode(self, action: str, path: str, record: Record, data: bytes) -> bytes:
+        self._count += 1
+        info = _info(f"changes/{self._count}.{action}/{_TOP}{path}", record)
+        info.size = len(data)
+        member = encode_header(info) + _padded(data)
+        if self._count > 1:
+            return member
+        warning = tarfile.TarInfo()
+        warning.type = tarfile.LNKTYPE
+        warning.name, warning.linkname = _WARNING
+        return encode_header(warning) + member
+
+
+def _info(name: str, record: Record) -> tarfile.TarInfo:
+    info = tarfile.TarInfo(name)
     info.type = tarfile.LNKTYPE if record.hard_link else _TYPES[stat.S_IFMT(record.mode)]
     info.mode = stat.S_IMODE(record.mode)
     info.uid = record.uid
@@ -140,25 +190,16 @@ def encode_member(
         _XATTR + quote(key.encode(*_UTF8)): bytes.fromhex(value).decode(*_UTF8)
         for key, value in record.attributes.items()
     }
-    for key, time_ns in (("atime", record.atime_ns), ("mtime", record.mtime_ns)):
-        headers[key] = f"{Decimal(time_ns).scaleb(-9):f}"
-    if len(spans) > SPANS_MAX:
-        spans = [*spans[:SPANS_MAX], (spans[SPANS_MAX][0], record.size_bytes)]
-    data_bytes, sparse_map = sum(end - start for start, end in spans), b""
-    if record.has_data and data_bytes < record.size_bytes:
-        sparse = {"major": 1, "minor": 0, "name": info.name, "realsize": record.size_bytes}
-        headers |= {f"GNU.sparse.{key}": str(value) for key, value in sparse.items()}
-        info.name = "GNUSparseFile.0/file"  # for programs that do not support the format
-        lines = "".join(f"{start}\n{end - start}\n" for start, end in spans)
-        sparse_map = _padded(f"{len(spans) + 1}\n{lines}{record.size_bytes}\n0\n".encode())
-    info.size = len(sparse_map) + data_bytes
+    if record.atime_ns is not None:
+        headers["atime"] = _seconds(record.atime_ns)
+    headers["mtime"] = _seconds(record.mtime_ns)
     info.pax_headers = headers
-    yield info.tobuf() + sparse_map
-    for offset, length in _pieces(spans):
-        data = os.pread(descriptor, length, offset)
-        if on_data:
-            on_data(offset, data)
-        yield _padded(data.ljust(length, b"\0"))
+    return info
+
+
+def _seconds(time_ns: int) -> str:
+    seconds, fraction_ns = divmod(abs(time_ns), 10**9)
+    return f"{'-' if time_ns < 0 else ''}{seconds}.{fraction_ns:09}"
 
 
 class ArchiveReader:
@@ -186,45 +227,69 @@ class ArchiveReader:
             manifest = json.loads(self._content(first).decode())
             self.name: object = manifest.get("name")
             self.is_checked = manifest.get("is_checked") is True
+            self.is_file = manifest.get("is_file") is True
             self.labels: object = manifest["labels"]
             self.size_bytes = int(manifest["size_bytes"])
             """The approximate disk space that the volume needs."""
             self.hostnames = read_hostnames_untrusted(manifest.get("hostnames", {}))
-            is_known = (first.name, manifest["format"]) == (_MANIFEST, FORMAT)
+            self._has_passes = manifest["format"] == FORMAT
+            is_known = first.name == _MANIFEST and manifest["format"] in (
+                SINGLE_PASS_FORMAT,
+                FORMAT,
+            )
         except (tarfile.TarError, *_MALFORMED):
             is_known = False
         if not is_known:
             raise _invalid("expected the complete, uncompressed output of `hivewire volume export`")
 
     def members_untrusted(self) -> Iterator[tuple[Record, Extents]]:
-        """Yield the records in the order of a volume move, with each directory twice."""
+        """Yield the records of all passes, with each directory before and after its contents."""
         parents: list[Record] = []
-        while True:
-            checksum = self._digest.hexdigest().encode()
-            info = self._next()
-            if info.name == _CHECKSUM and parents:
-                break
-            if info.name == _CHANGED:
-                path = self._content(info).decode(errors="replace")
-                self.spoil_copy()
-                raise VolumeChangedError(path)
-            *directories, name = info.name.split("/")
-            is_in_order = directories == [it.name for it in parents[: len(directories)]]
-            is_top = info.name == _TOP and info.isdir()
-            if not (directories and is_in_order if parents else is_top) or name in ("", ".", ".."):
+        directory = None  # the path of the last of them
+        action = Action.CREATE
+        for info, change in self._infos():
+            above, _, name = info.name[change.end() if change else 0 :].rpartition("/")
+            if info.name == _TOP and info.isdir() and (self._has_passes or not parents):
+                action = Action.REPLACE if parents else Action.CREATE
+                yield from _leave(parents, 0)
+            elif name in ("", ".", "..") or (change and action is Action.CREATE):
                 raise _invalid(f"unexpected path {info.name!r}")
-            while len(parents) > len(directories):
-                yield parents.pop()._replace(is_leaving=True), ()
-            record = _decode(name, info)
-            extents = self._extents(info) if record.has_data else iter(())
+            elif above != directory:
+                names = above.split("/")
+                if names != [it.name for it in parents[: len(names)]]:
+                    raise _invalid(f"unexpected path {info.name!r}")
+                yield from _leave(parents, len(names))
+            record, ranges = _decode(name, info, action), _ranges(info)
+            if change and change[1]:
+                record = record._replace(action=Action.PATCH, size_bytes=int(change[2]))
+                ranges = [(int(change[1]), info.size)]
+            elif change:
+                record = record._replace(action=Action.DELETE)
+            extents = self._extents(ranges) if record.has_data else iter(())
             yield record, extents
             for _ in extents:  # the caller has skipped them
                 pass
+            directory = info.name if info.isdir() else above
             if info.isdir():
                 parents.append(record)
+        yield from _leave(parents, 0)
+
+    def _infos(self) -> Iterator[tuple[tarfile.TarInfo, re.Match[str] | None]]:
+        """Yield the headers up to the checksum, each with its prefix if it is under `changes`."""
+        yield self._next(), None
+        has_warned = False
+        while True:
+            before = self._digest.copy()
+            info = self._next()
+            if info.name == _CHECKSUM:
+                break
+            if self._has_passes and info.islnk() and (info.name, info.linkname) == _WARNING:
+                has_warned = True
+            else:
+                yield info, _CHANGE.match(info.name) if has_warned and info.isreg() else None
+        checksum = before.hexdigest().encode()
         if self._content(info) != checksum or self._take(len(_END)) != _END or self._stream.read(1):
             raise _invalid("the checksum does not match, or other data follows it")
-        yield from ((it._replace(is_leaving=True), ()) for it in reversed(parents))
 
     def spoil_copy(self) -> None:
         """Append an invalid header to the copy, so that no restore accepts it."""
@@ -255,10 +320,11 @@ class ArchiveReader:
     def _content(self, info: tarfile.TarInfo) -> bytes:
         return self.read(info.size + -info.size % tarfile.BLOCKSIZE).rstrip(b"\0")
 
-    def _extents(self, info: tarfile.TarInfo) -> Iterator[tuple[int, bytes]]:
-        ranges = cast("list[tuple[int, int]] | None", info.sparse) or [(0, info.size)]
-        for offset, length in _pieces((start, start + size) for start, size in ranges):
-            yield offset, self._take(length + -length % tarfile.BLOCKSIZE)[:length]
+    def _extents(self, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[int, bytes]]:
+        for start, size_bytes in ranges:
+            for offset in range(start, start + size_bytes, EXTENT_BYTES_MAX):
+                length = min(EXTENT_BYTES_MAX, start + size_bytes - offset)
+                yield offset, self._take(length + -length % tarfile.BLOCKSIZE)[:length]
 
     def _take(self, size_bytes: int) -> bytes:
         data = self._stream.read(size_bytes)
@@ -270,7 +336,17 @@ class ArchiveReader:
         return data
 
 
-def _decode(name: str, info: tarfile.TarInfo) -> Record:
+def _leave(parents: list[Record], depth: int) -> Iterator[tuple[Record, Extents]]:
+    while len(parents) > depth:
+        yield parents.pop()._replace(is_leaving=True), ()
+
+
+def _ranges(info: tarfile.TarInfo) -> Sequence[tuple[int, int]]:
+    """Return the offset and length of each range of a file that has data in the archive."""
+    return cast("list[tuple[int, int]] | None", info.sparse) or [(0, info.size)]
+
+
+def _decode(name: str, info: tarfile.TarInfo, action: Action) -> Record:
     headers = info.pax_headers
     try:
         return Record(
@@ -278,7 +354,7 @@ def _decode(name: str, info: tarfile.TarInfo) -> Record:
             _KINDS[info.type] | stat.S_IMODE(info.mode),
             info.uid,
             info.gid,
-            int(headers["atime"].replace(".", "")),
+            int(headers["atime"].replace(".", "")) if "atime" in headers else None,
             int(headers["mtime"].replace(".", "")),
             {
                 unquote(key.removeprefix(_XATTR), *_UTF8): value.encode(*_UTF8).hex()
@@ -288,16 +364,10 @@ def _decode(name: str, info: tarfile.TarInfo) -> Record:
             int(headers.get("GNU.sparse.realsize", info.size)),
             info.linkname if info.issym() else "",
             info.linkname.removeprefix(_TOP) if info.islnk() else "",
+            action=action,
         )
     except _MALFORMED as error:
         raise _invalid(f"unsupported type or metadata of {info.name!r}") from error
-
-
-def _pieces(spans: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Split ranges with a start and an end into extents with an offset and a length."""
-    for start, end in spans:
-        for offset in range(start, end, EXTENT_BYTES_MAX):
-            yield offset, min(EXTENT_BYTES_MAX, end - offset)
 
 
 def _padded(data: bytes) -> bytes:

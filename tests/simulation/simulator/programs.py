@@ -1,56 +1,54 @@
 """Stands in for the programs that a daemon starts.
 
-Only the helper that copies volumes exists (`cluster.volumes.archive`), and it copies only the
-regular files at the top of a volume. An export is JSON instead of tar. The real helper needs
-namespaces.
+Only the helpers that copy volumes exist (`cluster.volumes.snapshot` and `cluster.volumes.archive`),
+because the real ones need namespaces. They use the real format, but copy only the regular files at
+the top of a volume, and send a changed file whole.
 """
 
 import asyncio
 import errno
 import hashlib
+import io
 import json
 import os
+import stat
 from pathlib import Path
 
+from cluster.formats.volumes.record import Action, Record
+from cluster.formats.volumes.tar_format import (
+    ArchiveReader,
+    ArchiveWriter,
+    ChangeEncoder,
+    encode_member,
+)
+from cluster.volumes.snapshot import FRAME, Command, Outcome
 from tests.simulation.simulator.system.disk import BLOCK_BYTES, DISK
 
 RUN_S = 0.2
-_VOLUME_VERBS = ("measure", "digest", "pack", "unpack", "export", "restore")
+COMMAND_S = 0.02
 
 
-async def start_program(*command: str, **_: object) -> _VolumeHelper:
+async def start_program(*command: str, **_: object) -> _Helper:
     """See `asyncio.create_subprocess_exec`."""
-    if not any("cluster.volumes.archive" in it for it in command):
-        raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0])
-    verb, directory = command[command.index("-c") + 3 :][:2]
-    if verb not in _VOLUME_VERBS:
-        raise NotImplementedError(f"`{verb}` is not simulated")
-    return _VolumeHelper(verb, Path(directory))
+    for module, kind in (("archive", _Unpacker), ("snapshot", _Snapshot)):
+        if any(f"cluster.volumes.{module} " in it for it in command):
+            return kind(Path(command[command.index("-c") + 3]))
+    raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0])
 
 
-class _VolumeHelper:
-    """An `asyncio.subprocess.Process` that runs once its input is complete."""
+class _Helper:
+    """An `asyncio.subprocess.Process`."""
 
-    def __init__(self, verb: str, directory: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.stdin = self
         self.stdout = asyncio.StreamReader()
         self.stderr = asyncio.StreamReader()
         self.returncode: int | None = None
-        self._verb = verb
         self._directory = directory
-        self._input = b""
         self._exited = asyncio.Event()
-        if verb in ("measure", "digest"):  # they read no input
-            self.close()
-
-    def write(self, data: bytes) -> None:
-        self._input += data
 
     async def drain(self) -> None:
         pass
-
-    def close(self) -> None:
-        asyncio.get_running_loop().call_later(RUN_S, self._run)
 
     def kill(self) -> None:
         if self.returncode is None:
@@ -62,16 +60,16 @@ class _VolumeHelper:
     async def communicate(self) -> tuple[bytes, bytes]:
         return await self.stdout.read(), await self.stderr.read()
 
-    def _run(self) -> None:
-        if self.returncode is not None:
-            return
-        try:
-            is_writing = self._verb in ("unpack", "restore")
-            self.stdout.feed_data(self._unpack() if is_writing else self._read())
-            self._exit(0)
-        except (OSError, ValueError) as error:
-            self.stderr.feed_data(str(error).encode())
-            self._exit(1)
+    def _schedule(self, delay_s: float, step, *arguments: object) -> None:
+        def run() -> None:
+            try:
+                if self.returncode is None:
+                    step(*arguments)
+            except (OSError, ValueError) as error:
+                self.stderr.feed_data(str(error).encode())
+                self._exit(1)
+
+        asyncio.get_running_loop().call_later(delay_s, run)
 
     def _exit(self, code: int) -> None:
         self.returncode = code
@@ -79,21 +77,79 @@ class _VolumeHelper:
         self.stderr.feed_eof()
         self._exited.set()
 
-    def _read(self) -> bytes:
-        files = {it.name: it.read_text() for it in self._directory.iterdir()}
-        results = {
-            "pack": files,
-            "export": files,
-            "digest": hashlib.sha256(repr(files).encode()).hexdigest(),
-            "measure": [sum(map(len, files.values())), BLOCK_BYTES * len(files), len(files)],
-        }
-        return json.dumps(results[self._verb]).encode()
 
-    def _unpack(self) -> bytes:
+class _Unpacker(_Helper):
+    """Runs once its input is complete."""
+
+    _input = b""
+
+    def write(self, data: bytes) -> None:
+        self._input += data
+
+    def close(self) -> None:
+        self._schedule(RUN_S, self._unpack)
+
+    def _unpack(self) -> None:
         disk = DISK.get()
         assert disk is not None
         disk.allocate()
-        for name, text in json.loads(self._input).items():
-            (self._directory / name).write_text(text)
+        reader = ArchiveReader(io.BytesIO(self._input))
+        for record, extents in reader.members_untrusted():
+            path = self._directory / record.name
+            if record.action is Action.DELETE:
+                path.unlink()
+            elif record.has_data:
+                path.write_text(b"".join(data for _, data in extents).decode())
         disk.sync_all()
-        return b"{}" if self._verb == "restore" else b""  # the volume's labels
+        self.stdout.feed_data(json.dumps({"labels": reader.labels, "is_file": False}).encode())
+        self._exit(0)
+
+
+class _Snapshot(_Helper):
+    """Answers one line after another."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self._writer: ArchiveWriter | None = None
+        self._encoder = ChangeEncoder()
+        self._known: dict[str, bytes] | None = None
+        self._held = b""
+
+    def write(self, line: bytes) -> None:
+        self._schedule(COMMAND_S, self._reply, line.decode().strip())
+
+    def _reply(self, line: str) -> None:
+        answer = self._answer(line)
+        self.stdout.feed_data(FRAME.pack(len(answer)) + answer + (FRAME.pack(0) if answer else b""))
+
+    def _answer(self, line: str) -> bytes:
+        if self._writer is None:
+            found = {"size_bytes": BLOCK_BYTES * len(self._files()), "is_file": False}
+            manifest = json.dumps(json.loads(line) | found).encode()
+            self._writer = ArchiveWriter(manifest)
+            self._held = self._writer.start()
+            return manifest
+        command = Command(line)
+        if command is Command.DIGEST:
+            return json.dumps(hashlib.sha256(repr(self._files()).encode()).hexdigest()).encode()
+        self._held += self._writer.end() if command is Command.END else self._changes()
+        if command in (Command.PASS, Command.END):
+            answer, self._held = self._held, b""
+            return answer
+        return json.dumps({"outcome": Outcome.CAPTURED, "path": ""}).encode()
+
+    def _files(self) -> dict[str, bytes]:
+        return {it.name: it.read_text().encode() for it in sorted(self._directory.iterdir())}
+
+    def _changes(self) -> bytes:
+        files, known = self._files(), self._known or {}
+        if files == self._known:
+            return b""
+        self._known = files
+        members = [*encode_member("/", Record("", stat.S_IFDIR | 0o755, 0, 0, 0, 0, {}))]
+        members += (self._encoder.delete(f"/{name}") for name in known if name not in files)
+        for name, data in files.items():
+            if known.get(name) != data:
+                record = Record(name, stat.S_IFREG | 0o644, 0, 0, 0, 0, {}, len(data))
+                members += encode_member(f"/{name}", record, [(0, len(data))], [data])
+        return self._writer.add(b"".join(members))

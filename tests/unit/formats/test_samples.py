@@ -26,7 +26,7 @@ from cluster.volumes.catalog import Catalog
 from tests.formats import RECORDS, SAMPLES_FILE, recorded_versions
 from tests.formats.samples import IMAGE, PASSWORD, VOLUME, replayed
 from tests.support.prerequisites import USER_NAMESPACES, requires
-from tests.unit.volumes.archive_process import ROOTLESS, helper
+from tests.unit.volumes.archive_process import ROOTLESS, describe, extracted, helper
 
 
 @pytest.fixture(params=recorded_versions())
@@ -90,12 +90,11 @@ def test_image_is_found_by_its_name(samples: Path) -> None:
 
 @requires(USER_NAMESPACES)
 @pytest.mark.usefixtures("canary")
-@pytest.mark.parametrize(("verb", "file"), [("unpack", "move"), ("restore", "export.tar")])
-def test_volume_is_copied_with_the_same_digest(samples: Path, verb: str, file: str) -> None:
-    target, usage = samples / "target", json.loads(text(samples, "volume_usage"))
-    assert helper(verb, target, (samples / file).read_bytes(), ROOTLESS, usage).stderr == b""
+def test_volume_export_is_restored_as_tar_extracts_it(samples: Path) -> None:
+    target, archive = samples / "target", samples / "export.tar"
+    assert helper("restore", target, archive.read_bytes(), ROOTLESS).stderr == b""
     assert (target / "symbolic").read_text() == "rows"
-    assert helper("digest", target, b"", ROOTLESS).stdout.decode() == text(samples, "volume_digest")
+    assert describe(target) == describe(extracted(archive.read_bytes(), samples / "tar"))
 
 
 def test_release_of_a_stack_is_read(samples: Path) -> None:

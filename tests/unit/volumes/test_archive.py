@@ -6,7 +6,7 @@ import os
 import stat
 import struct
 import subprocess
-import sys
+import tarfile
 import tempfile
 from collections.abc import Generator
 from contextlib import chdir, contextmanager
@@ -17,31 +17,19 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from cluster.formats.volumes.record import EXTENT_BYTES_MAX, Record
-from cluster.formats.volumes.tar_format import encode_member
+from cluster.formats.volumes.record import Record
+from cluster.formats.volumes.tar_format import ChangeEncoder, encode_member
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
 from cluster.linux.file_tree import remove_tree
 from tests.support.prerequisites import OTHER_USERS, USER_NAMESPACES, requires
 from tests.unit.prepared_helpers import failing
-from tests.unit.volumes.archive_process import ROOTLESS, helper
-from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, member
+from tests.unit.volumes.archive_process import ROOTLESS, Snapshot, describe, helper
+from tests.unit.volumes.exports import MANIFEST, SMALL, TOP, archive_of, member
 
 pytestmark = pytest.mark.usefixtures("canary")
 ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 0, 4, 5, -1, 16, 5, -1, 32, 0, -1)
 CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
-
-
-def describe(root: Path) -> dict[Path, object]:
-    def details(path: Path) -> object:
-        it = path.lstat()
-        metadata = (it.st_mode, it.st_uid, it.st_gid, it.st_mtime_ns, it.st_nlink)
-        if path.is_symlink():
-            return metadata, path.readlink()
-        attributes = {key: os.getxattr(path, key) for key in os.listxattr(path)}
-        return metadata, attributes, path.is_file() and hash(path.read_bytes())
-
-    return {path.relative_to(root): details(path) for path in (root, *root.rglob("*"))}
 
 
 @pytest.fixture
@@ -65,7 +53,6 @@ def source(tmp_path: Path, canary: Path) -> Path:
     return root
 
 
-@pytest.mark.parametrize("verbs", [("pack", "unpack"), ("export", "restore")])
 @pytest.mark.parametrize(
     "prefix",
     [
@@ -73,22 +60,16 @@ def source(tmp_path: Path, canary: Path) -> Path:
         pytest.param(ROOTLESS, marks=requires(USER_NAMESPACES), id="rootless"),
     ],
 )
-def test_copy_preserves_data_and_metadata(
-    source: Path, prefix: tuple[str, ...], verbs: tuple[str, str]
-) -> None:
+def test_copy_preserves_data_and_metadata(source: Path, prefix: tuple[str, ...]) -> None:
     if not prefix:
         for name in (".", "hard", "symlink"):
             os.lchown(source / name, 70, 71)
         os.setxattr(source / "hard", "security.capability", CAPABILITY)
     (source / "hard").chmod(0o6750)
     target = source.with_name("target")
-    usage = json.loads(helper("measure", source, b"", prefix).stdout)
-    stream = helper(verbs[0], source, MANIFEST, prefix).stdout
-    assert helper(verbs[1], target, stream, prefix, usage).stderr == b""
-    expected = describe(source)
-    if "export" in verbs:
-        del expected[Path("socket")]
-    assert describe(target) == expected
+    stream = helper("export", source, MANIFEST, prefix).stdout
+    assert helper("restore", target, stream, prefix).stderr == b""
+    assert describe(target) == describe(source)
     assert (target / "sparse").stat().st_blocks < 1000
 
 
@@ -145,7 +126,7 @@ def create(kind: str, path: Path, text: str) -> None:
 
 @requires(USER_NAMESPACES)
 @settings(
-    max_examples=max(1, settings().max_examples // 5),  # each one starts seven processes
+    max_examples=max(1, settings().max_examples // 5),  # each one starts four processes
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
@@ -160,10 +141,9 @@ def test_any_tree_that_is_sent_is_also_restored(
         grow(source, steps)
         expected = helper("digest", source, b"", ROOTLESS).stdout
         assert expected
-        for send, receive in (("export", "restore"), ("pack", "unpack")):
-            stream, target = helper(send, source, MANIFEST, ROOTLESS).stdout, source.parent / send
-            assert helper(receive, target, stream, ROOTLESS, (2**30, 2**23, 999)).stderr == b""
-            assert helper("digest", target, b"", ROOTLESS).stdout == expected
+        stream, target = helper("export", source, MANIFEST, ROOTLESS).stdout, source.parent / "new"
+        assert helper("restore", target, stream, ROOTLESS).stderr == b""
+        assert helper("digest", target, b"", ROOTLESS).stdout == expected
     finally:
         remove_tree(source.parent)
 
@@ -171,15 +151,11 @@ def test_any_tree_that_is_sent_is_also_restored(
 @contextmanager
 def copying_meanwhile(source: Path, target: Path) -> Generator[None]:
     """Export and restore a volume. The block runs within the export of its last, large file."""
-    command = helper_command("cluster.volumes.archive", "export-live", str(source))
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        assert process.stdin
-        assert process.stdout
-        with process.stdin:
-            process.stdin.write(MANIFEST)
-        archive = process.stdout.read(2**16)
+    with Snapshot(source, "live") as snapshot:
+        snapshot.next_pass(is_paused=True)
         yield
-        archive += process.stdout.read()
+        snapshot.resume()
+        archive = snapshot.end()
     assert helper("restore", target, archive).stderr == b""
 
 
@@ -215,9 +191,9 @@ def test_new_file_is_exported_with_its_data_if_it_reuses_an_inode(
 
 DELETED_AFTER_LISTING = """
 import os
-def listxattr(name, original=os.listxattr, **options):
-    return original("deleted" if name == "hard" else name, **options)
-os.listxattr = listxattr
+def open(name, *flags, original=os.open, **options):
+    return original("deleted" if name == "hard" else name, *flags, **options)
+os.open = open
 """
 
 
@@ -232,7 +208,8 @@ GROWN_AFTER_OPENING = """
 import os
 def fstat(descriptor, original=os.fstat):
     status = original(descriptor)
-    return os.stat_result((*status[:6], min(status.st_size, 4096), *status[7:]))
+    times = {it: getattr(status, it) for it in ("st_atime_ns", "st_mtime_ns", "st_ctime_ns")}
+    return os.stat_result((*status[:6], min(status.st_size, 4096), *status[7:]), times)
 os.fstat = fstat
 """
 
@@ -256,7 +233,7 @@ def test_export_omits_data_that_is_appended_after_a_hole_meanwhile(source: Path)
 def test_copy_fails_rather_than_omit_attributes_or_data(
     source: Path, fault: str, is_packed: bool
 ) -> None:
-    assert helper("pack", source, setup=fault).stderr.startswith(b"OSError") != is_packed
+    assert helper("export", source, setup=fault).stderr.startswith(b"OSError") != is_packed
 
 
 @pytest.mark.parametrize(
@@ -282,125 +259,37 @@ def test_digest_covers_data_but_not_the_layout_of_holes(source: Path) -> None:
         assert (helper("digest", source).stdout == original) == (new == data)
 
 
-def record(name: str, kind: int, symlink: str = "", hard_link: str = "") -> bytes:
-    line = Record(name, kind | 0o777, 0, 0, 0, 0, {}, 0, symlink, hard_link).encode()
-    return line + bytes(12 if kind == stat.S_IFREG and not hard_link else 0)
-
-
-@pytest.mark.parametrize(
-    "entries",
-    [
-        record("../../../../../../canary/new", stat.S_IFREG),
-        record("a", stat.S_IFLNK, "/canary/file") + record("a", stat.S_IFREG),
-        record("a", stat.S_IFREG, hard_link="/canary/file"),
-        record("a", stat.S_IFBLK),
-        record("never-left", stat.S_IFDIR),
-        record("a", stat.S_IFREG)[:-12] + struct.pack(">QIc12x", 2**40, 1, b"x"),
-        record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, -1"),
-        record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, NaN"),
-    ],
-    ids=["parent", "symlink", "hard-link", "device", "truncated", "past-end", "negative", "nan"],
-)
-def test_hostile_stream_is_rejected(tmp_path: Path, entries: bytes) -> None:
-    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
-    assert helper("unpack", tmp_path / "new", record(".", stat.S_IFDIR) + entries + end).returncode
-
-
-@pytest.mark.parametrize("size", [b"NaN", b"-9999"])
-def test_root_record_cannot_lift_the_measured_size(tmp_path: Path, size: bytes) -> None:
-    root = record(".", stat.S_IFREG)[:-12].replace(b"{}, 0", b"{}, " + size)
-    file = record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, 5000")
-    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
-    assert helper("unpack", tmp_path / "new", root + file + end, usage=(1, 9999, 9)).returncode
-
-
-def test_record_without_data_cannot_lift_the_measured_size(tmp_path: Path) -> None:
-    fifo = record("a", stat.S_IFIFO).replace(b"{}, 0", b"{}, -9999")
-    file = record("b", stat.S_IFREG).replace(b"{}, 0", b"{}, 5000")
-    done = helper("unpack", tmp_path / "new", stream_of(fifo + file), usage=(1, 9999, 9))
-    assert b"larger than measured" in done.stderr
-
-
-def test_stream_is_reported_as_truncated_without_its_last_byte(tmp_path: Path) -> None:
-    assert b"truncated record" in helper("unpack", tmp_path / "new", stream_of(b"")[:-1]).stderr
-
-
-def test_hard_links_need_no_inodes_on_the_target(source: Path) -> None:
-    before = json.loads(helper("measure", source).stdout)
-    (source / "another").hardlink_to(source / "hard")
-    _, allocated_bytes, inodes = json.loads(helper("measure", source).stdout)
-    assert inodes == before[2]
-    assert allocated_bytes < before[1] + 1000
-
-
-def test_directory_that_poses_as_a_hard_link_counts_as_an_inode(tmp_path: Path) -> None:
-    end = Record(".", stat.S_IFDIR, 0, 0, 0, 0, {}, is_leaving=True).encode()
-    stream = record(".", stat.S_IFDIR) + record("a", stat.S_IFDIR, hard_link="/b") + end * 2
-    assert b"larger" in helper("unpack", tmp_path / "new", stream, usage=(1, 99999, 1)).stderr
-
-
-def test_randomly_damaged_stream_stays_inside_the_volume(source: Path) -> None:
-    (source / "sparse").unlink()
-    stream, rng = helper("pack", source).stdout, Random(1)
-    for attempt in range(10):
-        damaged = bytearray(stream)
-        damaged[rng.randrange(len(damaged))] = rng.choice(b'0179-/."\xff')
-        done = helper("unpack", source.with_name(str(attempt)), bytes(damaged))
-        assert done.stderr.count(b"\n") == done.returncode <= 1
-
-
-UNPACK_WITH_FAILING_SYNC = """
-import sys
-from cluster.linux import syscalls
-from cluster.volumes import archive
-syscalls.sync_file_system = lambda _: sys.exit("failed to sync")
-archive.main("unpack", sys.argv[1], "99999999", "999999", "99")
-"""
-
-
-def test_copy_fails_unless_it_reaches_the_disk(source: Path, tmp_path: Path) -> None:
-    (tmp_path / "copy").mkdir()
-    result = subprocess.run(
-        [sys.executable, "-S", "-X", "utf8", "-c", UNPACK_WITH_FAILING_SYNC, tmp_path / "copy"],
-        input=helper("pack", source).stdout,
-        env={"PYTHONPATH": str(Path(__file__).parents[3])},
-        capture_output=True,
-        check=False,
-    )
-    assert (result.returncode, result.stderr) == (1, b"failed to sync\n")
-
-
 @requires(OTHER_USERS)
-def test_volume_with_an_unlisted_attribute_is_refused_when_measured(source: Path) -> None:
+def test_volume_with_an_unlisted_attribute_is_refused(source: Path) -> None:
     os.setxattr(source / "directory", "trusted.overlay.opaque", b"y")
-    assert b"'trusted.overlay.opaque' (on 'directory')" in helper("measure", source).stderr
+    assert b"'trusted.overlay.opaque' (on 'directory')" in helper("export", source).stderr
 
 
 def test_unpacker_has_a_seccomp_filter_and_only_file_capabilities(tmp_path: Path) -> None:
-    command = helper_command("cluster.volumes.archive", "unpack", str(tmp_path), "0", "99999", "9")
+    command = helper_command("cluster.volumes.archive", str(tmp_path))
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         assert process.stdin
-        process.stdin.write(b" " * 2**20)  # more than a pipe holds, so the helper is reading
+        # This is more than a pipe holds, so the helper is reading.
+        process.stdin.write(archive_of(member("data/a", content=bytes(2**21)))[: 2**20])
         status = Path(f"/proc/{process.pid}/status").read_text().splitlines()
     assert {"CapPrm:\t000000008000001b", "Seccomp:\t2"} <= {*status}
 
 
-@pytest.mark.parametrize("verb", ["measure", "pack", "export"])
-def test_volume_with_a_mount_point_is_not_copied(source: Path, verb: str) -> None:
+def test_volume_with_a_mount_point_is_not_copied(source: Path) -> None:
     syscalls.mount("tmpfs", str(source / "directory"), "tmpfs", 0)
-    assert b"contains a mount point" in helper(verb, source, MANIFEST).stderr
+    assert b"contains a mount point" in helper("export", source).stderr
 
 
 @requires(OTHER_USERS)
 @pytest.mark.parametrize("kind", [stat.S_IFBLK, stat.S_IFCHR], ids=["block", "character"])
 def test_volume_with_a_device_is_not_copied(source: Path, kind: int) -> None:
     os.mknod(source / "device", kind, os.makedev(1, 3) if kind == stat.S_IFCHR else 0)
-    assert b"contains a device file" in helper("measure", source).stderr
+    assert b"contains a device file" in helper("export", source).stderr
 
 
 def test_whiteout_is_copied(source: Path, tmp_path: Path) -> None:
     os.mknod(source / "whiteout", stat.S_IFCHR)
-    assert helper("unpack", tmp_path / "new", helper("pack", source).stdout).stderr == b""
+    assert helper("restore", tmp_path / "new", helper("export", source).stdout).stderr == b""
     assert (tmp_path / "new/whiteout").is_char_device()
 
 
@@ -408,13 +297,13 @@ def test_whiteout_is_copied(source: Path, tmp_path: Path) -> None:
 def test_copy_fails_rather_than_omit_an_unreadable_directory(tmp_path: Path) -> None:
     (tmp_path / "source/private").mkdir(0o700, parents=True)
     os.chown(tmp_path / "source/private", 70, 70)
-    assert b"Permission denied" in helper("pack", tmp_path / "source", b"", ROOTLESS).stderr
+    assert b"Permission denied" in helper("export", tmp_path / "source", b"", ROOTLESS).stderr
 
 
 def test_copy_inherits_no_acl_from_the_target(source: Path, tmp_path: Path) -> None:
     (target := tmp_path / "target").mkdir()
     os.setxattr(target, "system.posix_acl_default", ACL)
-    helper("unpack", target, helper("pack", source).stdout)
+    helper("restore", target, helper("export", source).stdout)
     assert describe(target) == describe(source)
 
 
@@ -422,64 +311,8 @@ def test_copy_inherits_no_acl_from_the_target(source: Path, tmp_path: Path) -> N
 def test_attributes_of_the_host_are_left_behind(source: Path, tmp_path: Path) -> None:
     expected = describe(source)
     os.setxattr(source / "directory", "trusted.SGI_ACL_FILE", b"copy")
-    helper("unpack", tmp_path / "new", helper("pack", source).stdout)
+    helper("restore", tmp_path / "new", helper("export", source).stdout)
     assert describe(tmp_path / "new") == expected
-
-
-@pytest.mark.parametrize("length", [EXTENT_BYTES_MAX, EXTENT_BYTES_MAX + 1])
-def test_oversized_extent_is_rejected(tmp_path: Path, length: int) -> None:
-    file = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, length).encode()
-    file += struct.pack(">QI", 0, length) + bytes(EXTENT_BYTES_MAX + 12)
-    done = helper("unpack", tmp_path / "new", stream_of(file))
-    assert (b"too large" in done.stderr) == (length > EXTENT_BYTES_MAX)
-
-
-def stream_of(entries: bytes) -> bytes:
-    end = Record(".", stat.S_IFDIR | 0o755, 0, 0, 0, 0, {}, is_leaving=True).encode()
-    return record(".", stat.S_IFDIR) + entries + end
-
-
-UNMEASURED = {
-    "nothing": record("a", stat.S_IFREG),
-    "directory": stream_of(b"").replace(b'"."', b'"a"'),
-    "symlink": record("a", stat.S_IFLNK, "target"),
-    "attribute": record("a", stat.S_IFREG).replace(b"{}", b'{"user.a": "00"}'),
-    "size": record("a", stat.S_IFREG).replace(b"{}, 0", b"{}, 2"),
-    "data": Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 1).encode()
-    + struct.pack(">QIc12x", 0, 1, b"x"),
-}
-
-
-@pytest.mark.parametrize("kind", UNMEASURED)
-def test_stream_cannot_use_more_space_than_was_measured(tmp_path: Path, kind: str) -> None:
-    done = helper("unpack", tmp_path / "new", stream_of(UNMEASURED[kind]), usage=(1, 6000, 2))
-    assert (b"larger than measured" in done.stderr) == (kind != "nothing")
-
-
-def test_entry_cannot_be_created_through_a_path(tmp_path: Path) -> None:
-    stream = stream_of(record("a", stat.S_IFLNK, ".") + record("a/b", stat.S_IFREG))
-    assert b"invalid file name" in helper("unpack", tmp_path / "new", stream).stderr
-
-
-def test_many_hard_links_need_few_descriptors(tmp_path: Path) -> None:
-    directory = stream_of(record("a", stat.S_IFREG)).replace(b'"."', b'"d"')
-    links = b"".join(record(str(it), stat.S_IFREG, hard_link="/d/a") for it in range(100))
-    done = helper(
-        "unpack", tmp_path / "new", stream_of(directory + links), ("prlimit", "--nofile=50")
-    )
-    assert done.stderr == b""
-
-
-@pytest.mark.parametrize("verb", ["unpack", "restore"])
-def test_copy_that_cannot_fit_is_not_begun(tmp_path: Path, verb: str) -> None:
-    manifest = MANIFEST.replace(b'"size_bytes": 1', b'"size_bytes": %d' % 2**30)
-    streams = {
-        "unpack": stream_of(record("a", stat.S_IFREG)),
-        "restore": archive_of(member("data/a"), manifest=manifest),
-    }
-    done = helper(verb, tmp_path / "new", streams[verb], usage=(2**30, 2**30, 9))
-    assert b"no space left" in done.stderr
-    assert not list((tmp_path / "new").iterdir())
 
 
 @pytest.mark.parametrize(
@@ -494,5 +327,85 @@ def test_export_that_understates_its_size_cannot_fill_the_disk(
     tmp_path: Path, limit: str, members: list[bytes], message: bytes
 ) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, limit)
-    assert json.loads(helper("restore", tmp_path / "small", SMALL).stdout) == {"a": "b"}
+    assert json.loads(helper("restore", tmp_path / "small", SMALL).stdout)["labels"] == {"a": "b"}
     assert message in helper("restore", tmp_path / "new", archive_of(*members)).stderr
+
+
+def later(*members: bytes) -> bytes:
+    """Return an archive whose first pass has a file `a`, a symlink `out` and a directory `d`."""
+    first = (
+        member("data/a", content=b"rows"),
+        member("data/out", tarfile.SYMTYPE, linkpath="/canary"),
+        member("data/d", tarfile.DIRTYPE),
+    )
+    manifest = MANIFEST.replace(b'"format": 1', b'"format": 2')
+    return archive_of(*first, *encode_member("/", TOP), *members, manifest=manifest)
+
+
+def patch(path: str, size_bytes: int = 4, offset: int = 0) -> bytes:
+    record = Record("", stat.S_IFREG | 0o644, 0, 0, 0, 0, {}, size_bytes)
+    return ChangeEncoder().patch(path, record, offset, b"new")
+
+
+HOSTILE = {
+    "twice in one pass": archive_of(member("data/a"), member("data/a")),
+    "link to the host": archive_of(member("data/a", tarfile.LNKTYPE, linkpath="/canary/file")),
+    "patch of a symlink": later(patch("/out")),
+    "patch through a symlink": later(patch("/out/file")),
+    "patch of a directory": later(patch("/d")),
+    "patch of nothing": later(patch("/b")),
+    "patch past the end": later(patch("/a", offset=2)),
+    "huge size": later(patch("/a", 10**19 - 1)),
+    "directory on a symlink": later(member("data/out", tarfile.DIRTYPE), member("data/out/new")),
+    "file on a directory": later(member("data/d")),
+    "deletion of the parent": later(ChangeEncoder().delete("/..")),
+    "deletion of the root": later(ChangeEncoder().delete("")),
+    "change without the warning": later(patch("/a")[512:]),
+}
+
+
+@pytest.mark.parametrize("name", HOSTILE)
+def test_hostile_archive_is_rejected(tmp_path: Path, name: str) -> None:
+    done = helper("restore", tmp_path / "new", HOSTILE[name])
+    assert (done.returncode, done.stderr.count(b"\n")) == (1, 1)
+
+
+def test_random_changes_stay_inside_the_volume(tmp_path: Path) -> None:
+    rng, outcomes = Random(1), set()
+
+    def change() -> bytes:
+        path = rng.choice(["/a"] * 6 + ["/b", "/d", "/out", "/d/a", "/out/file"])
+        kind = rng.choice([tarfile.REGTYPE, tarfile.DIRTYPE, tarfile.SYMTYPE, tarfile.LNKTYPE])
+        link = rng.choice(["data/a", "data/out/file", "/canary/file", "../../canary"])
+        patched = patch(path, rng.choice([0, 9, 2**40]), rng.randrange(4))
+        added = member(f"data{path}", kind, linkpath=link)
+        return rng.choice([patched, added, ChangeEncoder().delete(path)])
+
+    for attempt in range(12):
+        archive = later(*(change() for _ in range(rng.randint(1, 4))))
+        done = helper("restore", tmp_path / str(attempt), archive)
+        assert done.stderr.count(b"\n") == done.returncode
+        outcomes.add(done.returncode)
+    assert outcomes == {0, 1}
+
+
+def test_copy_fails_unless_it_reaches_the_disk(tmp_path: Path) -> None:
+    fault = failing("syscalls.sync_file_system", errno.EIO)
+    assert b"Input/output error" in helper("restore", tmp_path / "new", SMALL, setup=fault).stderr
+
+
+def test_archive_is_not_unpacked_over_existing_files(source: Path) -> None:
+    assert b"not empty" in helper("restore", source, SMALL).stderr
+
+
+def test_many_hard_links_need_few_descriptors(tmp_path: Path) -> None:
+    links = (member(f"data/{it}", tarfile.LNKTYPE, linkpath="data/d/a") for it in range(100))
+    archive = archive_of(member("data/d", tarfile.DIRTYPE), member("data/d/a"), *links)
+    assert helper("restore", tmp_path / "new", archive, ("prlimit", "--nofile=50")).stderr == b""
+
+
+def test_copy_that_cannot_fit_is_not_begun(tmp_path: Path) -> None:
+    manifest = MANIFEST.replace(b'"size_bytes": 1', b'"size_bytes": %d' % 2**30)
+    done = helper("restore", tmp_path / "new", archive_of(member("data/a"), manifest=manifest))
+    assert b"no space left" in done.stderr
+    assert not list((tmp_path / "new").iterdir())

@@ -3,24 +3,25 @@
 import asyncio
 import os
 import re
-import stat
-import struct
 from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cluster.api.admin import volume_relay
+from cluster.api.admin.snapshot_client import SnapshotCopy
 from cluster.api.http.node_client import NodeApi
 from cluster.client.commands.volume import show_move
 from cluster.client.errors import CliError
 from cluster.client.terminal.console import progress_bars
 from cluster.formats.engine_api.json_object import JsonObject
-from cluster.formats.volumes.record import Record
-from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError, UnavailableError
+from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.volume import slot_key
 from cluster.state.changes import (
     AdvanceMove,
@@ -35,6 +36,7 @@ from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.api.caller import serving
 from tests.unit.client.commands.conftest import WORKER
 from tests.unit.client.conftest import Shell
+from tests.unit.volumes.exports import archive_of, member
 
 
 async def test_move_needs_one_source_and_never_overwrites(
@@ -49,14 +51,14 @@ async def test_move_needs_one_source_and_never_overwrites(
 async def test_move_fails_if_the_source_changes(
     shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    get = NodeApi.get
+    digests = volume_relay.digests
 
-    async def write_first(peer: NodeApi, path: str, kind: type[object]) -> object:
-        if path.endswith("/digest"):
+    async def write_first(copies: list[SnapshotCopy]) -> list[str]:
+        if shell.backend.snapshot().moves:
             (data_directory(tmp_path / "n1", "data") / "late").touch()
-        return await get(peer, path, kind)
+        return await digests(copies)
 
-    monkeypatch.setattr(NodeApi, "get", write_first)
+    monkeypatch.setattr(volume_relay, "digests", write_first)
     assert "differs" in await shell.run("volume", "move", "data", "w1", code=1)
     assert not await target.volumes()
     assert not shell.backend.snapshot().moves
@@ -164,50 +166,6 @@ async def test_source_node_cannot_give_the_copy_driver_options(
     assert (await target.find("data")).options == {}
 
 
-def record(name: str, kind: int, size_bytes: int = 0, attribute: str = "") -> bytes:
-    attributes = {attribute: "2f"} if attribute else {}
-    return Record(name, kind | 0o700, 0, 0, 0, 0, attributes, size_bytes).encode()
-
-
-def file(size_bytes: int = 0, *extents: tuple[int, int], attribute: str = "") -> bytes:
-    data = (struct.pack(">QI", *it) + b"x" * it[1] for it in (*extents, (0, 0)))
-    return record("file", stat.S_IFREG, size_bytes, attribute) + b"".join(data)
-
-
-HOSTILE = {
-    "data": (file(2**18, (0, 2**18)), "larger than"),
-    "one byte per block": (file(2**20, *((it * 4096, 1) for it in range(99))), "larger than"),
-    "sparse file": (file(2**40), "larger than"),
-    "entries": (b"".join(record(str(it), stat.S_IFIFO) for it in range(2)), "larger than"),
-    "overlay attribute": (file(attribute="trusted.overlay.redirect"), "trusted.overlay.redirect"),
-    "security attribute": (file(attribute="security.any"), "security.any"),
-}
-
-
-@requires(NAMESPACES)
-@pytest.mark.parametrize("name", HOSTILE)
-async def test_hostile_source_fails_the_move_and_leaves_nothing(
-    shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    entries, message = HOSTILE[name]
-    end = Record(".", stat.S_IFDIR | 0o700, 0, 0, 0, 0, {}, is_leaving=True).encode()
-    (tmp_path / "stream").write_bytes(record(".", stat.S_IFDIR) + entries + end)
-    with (data_directory(tmp_path / "n1", "data") / "file").open("wb") as honest:
-        honest.write(b"x" * 8192)
-        honest.truncate(2**20)
-
-    def command(module: str, verb: str, *arguments: str) -> tuple[str, ...]:
-        forged = ("cat", str(tmp_path / "stream"))
-        return forged if verb == "pack" else helper_command(module, verb, *arguments)
-
-    monkeypatch.setattr("cluster.api.admin.volume_transfers.helper_command", command)
-    assert message in await shell.run("volume", "move", "data", "w1", code=1)
-    assert not await target.volumes()
-    async with asyncio.timeout(30):
-        while any("_data" in names for _, names, _ in os.walk(tmp_path / "w1")):
-            await asyncio.sleep(0.01)
-
-
 @requires(NAMESPACES)
 async def test_volume_may_grow_until_its_tasks_have_stopped(
     shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -222,3 +180,80 @@ async def test_volume_may_grow_until_its_tasks_have_stopped(
     monkeypatch.setattr(shell.backend, "propose", write_first)
     await shell.run("volume", "move", "data", "w1")
     assert await target.size_bytes("data") == 100_000
+
+
+HOSTILE = {
+    "overlay attribute": {"SCHILY.xattr.trusted.overlay.redirect": "/"},
+    "security attribute": {"SCHILY.xattr.security.any": "/"},
+}
+
+
+@requires(NAMESPACES)
+@pytest.mark.parametrize("name", HOSTILE)
+async def test_hostile_source_fails_the_move_and_leaves_nothing(
+    shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    async def forged(_copy: SnapshotCopy) -> AsyncIterator[bytes]:
+        yield archive_of(member("data/file", **HOSTILE[name]))
+        while True:
+            yield bytes(2**16)
+
+    monkeypatch.setattr(SnapshotCopy, "next_pass", forged)
+    assert "extended attribute" in await shell.run("volume", "move", "data", "w1", code=1)
+    assert not await target.volumes()
+    async with asyncio.timeout(30):
+        while any("_data" in names for _, names, _ in os.walk(tmp_path / "w1")):
+            await asyncio.sleep(0.01)
+
+
+@requires(NAMESPACES)
+@pytest.mark.usefixtures("target")
+async def test_move_copies_the_data_before_it_stops_the_tasks(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows, propose, staged = (
+        data_directory(tmp_path / "n1", "data") / "rows",
+        shell.backend.propose,
+        [],
+    )
+    rows.write_bytes(b"x" * 2**22)
+
+    async def write_first(changes: list[Change]) -> int:
+        if isinstance(changes[-1], BeginMove):
+            staged.extend(it.stat().st_size for it in (tmp_path / "w1").rglob("rows"))
+            with rows.open("r+b") as file:
+                file.write(b"last")
+        return await propose(changes)
+
+    monkeypatch.setattr(shell.backend, "propose", write_first)
+    await shell.run("volume", "move", "data", "w1")
+    assert staged == [2**22]
+    assert (data_directory(tmp_path / "w1", "data") / "rows").read_bytes() == rows.read_bytes()
+
+
+@requires(NAMESPACES)
+async def test_move_fails_if_the_volume_is_replaced_during_the_copy(
+    shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, propose = data_directory(tmp_path / "n1", "data"), shell.backend.propose
+
+    async def replace_first(changes: list[Change]) -> int:
+        if isinstance(changes[-1], BeginMove):
+            directory.rename(tmp_path / "old")
+            directory.mkdir()
+        return await propose(changes)
+
+    monkeypatch.setattr(shell.backend, "propose", replace_first)
+    assert "removed or replaced" in await shell.run("volume", "move", "data", "w1", code=1)
+    assert not await target.volumes()
+
+
+# COMPAT(0.6): its nodes cannot catch up.
+@pytest.mark.usefixtures("target")
+async def test_move_to_an_older_node_is_refused_before_anything_stops(shell: Shell) -> None:
+    description = replace(WORKER.description, protocol_level=PREVIOUS_LEVEL)
+    current = shell.backend.snapshot()
+    nodes = {**current.nodes, WORKER.id: replace(WORKER, description=description)}
+    with patch.object(shell.backend, "snapshot", lambda: replace(current, nodes=nodes)):
+        assert "w1 runs an older release" in await shell.run("volume", "move", "data", "w1", code=1)
+    assert not shell.backend.snapshot().volume_versions

@@ -8,7 +8,6 @@ import string
 import subprocess
 import tarfile
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 from hypothesis import example, given
@@ -37,7 +36,7 @@ def test_archive_with_any_changed_byte_is_rejected() -> None:
     "archive",
     [
         SMALL * 2,
-        archive_of(manifest=MANIFEST.replace(b"1", b"2")),
+        archive_of(manifest=MANIFEST.replace(b"1", b"3")),
         archive_of(manifest=b'{"exported_at": 9}'),
     ],
     ids=["appended", "newer", "manifest"],
@@ -110,18 +109,6 @@ def test_metadata_survives(name: bytes, value: bytes, time_ns: int, owner: int) 
     assert decode(archive_of(*encode_member(f"/{text}", record)))[1] == (record, [])
 
 
-def test_holes_beyond_the_limit_are_stored_as_zeros(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(tar_format, "SPANS_MAX", 1)
-    (tmp_path / "a").write_bytes((b"x" * 512 + bytes(512)) * 3)
-    record = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 3072)
-    with (tmp_path / "a").open("rb") as file:
-        spans = [(it, it + 512) for it in (0, 1024, 2048)]
-        archive = archive_of(*encode_member("/a", record, spans, file.fileno()))
-    assert decode(archive)[1] == (record, [(0, b"x" * 512), (1024, (b"x" * 512 + bytes(512)) * 2)])
-
-
 _NAMES = st.sampled_from(["db.1", "db", "0123456789ab", "0123456789ab\n"]) | st.text(max_size=14)
 
 
@@ -191,15 +178,13 @@ def test_read_error_is_not_blamed_on_the_archive() -> None:
         list(ArchiveReader(FailingDisk(SMALL)).members_untrusted())
 
 
-def test_file_without_holes_is_stored_in_the_format_that_any_tar_reads(tmp_path: Path) -> None:
-    (tmp_path / "a").write_bytes(b"rows")
-    record = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 4)
-    with (tmp_path / "a").open("rb") as file:
-        assert b"GNU" not in b"".join(encode_member("/a", record, [(0, 4)], file.fileno()))
-
-
 def test_size_of_a_directory_is_not_followed_by_data() -> None:
     """As for tar, which must see the same members."""
     info = tarfile.TarInfo("data/a")
     info.type, info.size, info.pax_headers = tarfile.DIRTYPE, 512, TIMES
     assert "b" in [it.name for it, _ in decode(archive_of(info.tobuf(), member("data/b")))]
+
+
+def test_file_without_holes_is_stored_in_the_format_that_any_tar_reads() -> None:
+    record = Record("a", stat.S_IFREG, 0, 0, 0, 0, {}, 4)
+    assert b"GNU" not in b"".join(encode_member("/a", record, [(0, 4)], [b"rows"]))
