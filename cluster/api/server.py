@@ -40,6 +40,7 @@ from cluster.api.admin import (
     users,
     volume_moves,
     volume_restores,
+    volume_snapshots,
     volume_transfers,
 )
 from cluster.api.admin.metrics import REQUEST_STATS, RequestStats
@@ -131,7 +132,8 @@ this node dead while its daemon restarts for an upgrade.
 ROUTE_MODULES = (
     system, swarm, nodes, networks, dashboard, services, rebalance, tasks, logs, node_logs,
     access_logs, events, metrics, doctor, gossip, diagnose, volumes, registries, images,
-    volume_bindings, volume_moves, volume_transfers, image_transfers, blobs, secrets_configs,
+    volume_bindings, volume_moves, volume_snapshots, volume_transfers,
+    image_transfers, blobs, secrets_configs,
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
     volume_restores, shutdown, jobs, stack_trial, deployment_facts, releases, flows, unsupported,

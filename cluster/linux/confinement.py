@@ -36,6 +36,7 @@ _STANDARD_STREAMS = (0, 1, 2)
 _PROGRAM = """\
 import sys
 sys.path.insert(0, sys.argv[1])
+sys.path += {libraries!r}
 sys.modules.update(pwd=None, grp=None)  # looking up a name loads NSS libraries
 from {module} import main
 main(*sys.argv[2:])
@@ -48,7 +49,8 @@ type Root = Callable[[], None]
 def helper_command(module: str, *arguments: str) -> tuple[str, ...]:
     """Return the command that calls `main(*arguments)` of a module in a new interpreter."""
     packages = os.path.realpath(f"{os.path.realpath(__file__)}/../../..")
-    program = _PROGRAM.format(module=module)
+    libraries = [it for it in sys.path if it.endswith("-packages")]  # `-S` leaves them out
+    program = _PROGRAM.format(module=module, libraries=libraries)
     return (sys.executable, "-I", "-S", "-X", "utf8", "-c", program, packages, *arguments)
 
 

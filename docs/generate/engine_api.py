@@ -137,6 +137,7 @@ _INTERNAL: Mapping[str, str] = {
     "/hivewire/ui/": "Serves the dashboard, its event streams and its actions.",
     "/hivewire/volume-exports/": "Reads a volume on the source node of a move.",
     "/hivewire/volume-images": "Prepares a service's image on the target node of a move.",
+    "/hivewire/volume-snapshots/": "Copies a volume for a move or an export, while it is written.",
     "/hivewire/volume-staging/": "Writes a volume on the target node of a move.",
 }
 """The purpose of the internal endpoints, by path prefix."""

@@ -129,7 +129,8 @@ CHANGE_NODE = Rule(
         "POST": "/containers/create /containers/*/start /containers/*/restart /containers/*/rename "
         "/containers/*/update /networks/*/connect /networks/*/disconnect /hivewire/attachments",
         "DELETE": "/containers/{id} /hivewire/attachments/{id}",
-        "*": "/hivewire/volume-exports/* /hivewire/volume-staging/* /hivewire/volume-images",
+        "*": "/hivewire/volume-exports/* /hivewire/volume-staging/* /hivewire/volume-images "
+        "/hivewire/volume-snapshots/*",
     },
     [_INACTIVE, _PENDING, *ActiveState],
 )
