@@ -7,9 +7,8 @@ A replica that uses a volume is bound to the node that stores the volume, and ru
 import json
 import os
 import sys
-import time
-from collections.abc import Iterable, Iterator
-from pathlib import Path
+from collections.abc import Iterable
+from contextlib import closing
 
 import click
 
@@ -26,6 +25,7 @@ from cluster.client.terminal.output import (
     show,
     show_objects,
 )
+from cluster.client.terminal.transfer import confirm_on_terminal, transfer_bar, with_progress
 from cluster.client.terminal.values import filters as parse_filters
 from cluster.client.terminal.values import key_values
 from cluster.formats.engine_api.json_object import JsonObject, decode
@@ -45,7 +45,6 @@ _MOVE_WAS_CUT = (
     "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
     "see which node has the volume"
 )
-REDRAW_PERIOD_S = 0.1
 _source_option = click.option(
     "--from",
     "source",
@@ -207,7 +206,7 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
         if draw:
             if status == previous[0]:
                 del bars[-1:]
-            bars.append((status, current, total, amount.strip()))
+            bars.append(transfer_bar(status, current, total) if total else (status, 0, 0, ""))
             draw(bars)
         elif (status, percent // 10) != previous:
             echo(status + amount)
@@ -241,14 +240,11 @@ def export(*, name: str, source: str, is_live: bool) -> None:
     hostnames = daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
     query = {"hostnames": json.dumps(hostnames), "live": str(is_live)}
     try:
-        with (
-            daemon.stream(f"{path}/archive", query) as response,
-            progress_display(err=True) as draw,
-        ):
+        with daemon.stream(f"{path}/archive", query) as response:
             reader = ArchiveReader(response, sys.stdout.buffer.write)
             _check_hostnames(reader, hostnames)
             chunks = (data for _, extents in reader.members_untrusted() for _, data in extents)
-            for _ in _with_progress(chunks, f"Exporting {name}", reader.size_bytes, draw):
+            for _ in with_progress(chunks, f"Exporting {name}", reader.size_bytes):
                 pass
         if not is_live and not reader.is_checked:
             _check_unused(daemon, path, users, reader)
@@ -300,14 +296,13 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
     daemon, query = client(), {"volume": name, "to": node, "from": source}
     daemon.get(_RESTORES_PATH, query)
     if not force:
-        _confirm_on_terminal(
+        confirm_on_terminal(
             f"The tasks that use volume {name} will run on node {node} with the archive's data. "
             "Existing data is kept. Continue?"
         )
     chunks = iter(lambda: sys.stdin.buffer.read(EXTENT_BYTES_MAX), b"")
-    with progress_display(err=True) as draw:
-        size_bytes = os.fstat(0).st_size  # 0 for a pipe
-        body = _with_progress(chunks, f"Restoring {name}", size_bytes, draw)
+    size_bytes = os.fstat(0).st_size  # 0 for a pipe
+    with closing(with_progress(chunks, f"Restoring {name}", size_bytes)) as body:
         result = daemon.post(_RESTORES_PATH, query, body)
     echo(f"Restored {name} on node {node}.")
     echo("Run `hivewire swarm backup FILE`: an older backup may bind the tasks to another node.")
@@ -317,33 +312,6 @@ def restore(*, name: str, node: str, source: str, force: bool) -> None:
         echo(f"The data that was there before is now in the volume {kept}.")
     if others := ", ".join(result.texts("LeftBehind")):
         echo(f"Its tasks also use {others}, and wait until you restore, move or release that too.")
-
-
-def _confirm_on_terminal(question: str) -> None:
-    """Ask on the controlling terminal, because standard input carries data."""
-    try:
-        with Path("/dev/tty").open(encoding="utf-8") as terminal:
-            click.echo(f"{question} [y/N]: ", nl=False, err=True)
-            answer = terminal.readline()
-    except OSError as error:
-        raise CliError("failed to ask for confirmation: no terminal. Use --force") from error
-    if answer.strip().lower() not in ("y", "yes"):
-        raise click.Abort
-
-
-def _with_progress(
-    chunks: Iterable[bytes], label: str, total_bytes: int, draw: DrawBars | None
-) -> Iterator[bytes]:
-    """Yield the chunks, and draw their progress toward an estimated total (0 if unknown)."""
-    done_bytes, due_at = 0, 0.0
-    for chunk in chunks:
-        yield chunk
-        done_bytes += len(chunk)
-        if draw and time.monotonic() >= due_at:
-            draw([(label, done_bytes, total_bytes, human_size(done_bytes))])
-            due_at = time.monotonic() + REDRAW_PERIOD_S
-    if draw:
-        draw([(label, 1, 1, human_size(done_bytes))])
 
 
 @volume.command()

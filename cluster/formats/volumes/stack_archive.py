@@ -55,6 +55,8 @@ class ExportedReplica(msgspec.Struct, frozen=True):
     """For an anonymous volume, the path that identifies it (`VolumeBinding.target`)."""
     hostname: Annotated[str, Meta(pattern=r"\A([0-9a-f]{12})?\Z")] = ""
     """Its default hostname, if it has one."""
+    image: _Text = ""
+    """The image of its latest task, if that has a digest."""
 
 
 class ExportedVolume(msgspec.Struct, frozen=True):
@@ -65,6 +67,7 @@ class ExportedVolume(msgspec.Struct, frozen=True):
     node: _Text
     """The name of the node that had it."""
     replicas: tuple[ExportedReplica, ...]
+    node_id: _Text = ""
     size_bytes: _Count = 0
     """The approximate disk space that it needs."""
     labels: dict[_Text, _Text] = {}
@@ -77,6 +80,8 @@ class ExportedService(msgspec.Struct, frozen=True):
     name: _Name
     image: _Text
     """The image that has written its data, with its digest if it has one."""
+    constraints: tuple[_Text, ...] = ()
+    """Its placement constraints."""
 
 
 class StackManifest(msgspec.Struct, frozen=True, kw_only=True):
