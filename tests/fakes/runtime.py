@@ -15,6 +15,7 @@ import signal as signals
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 from contextvars import Context
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ from cluster.runtime.base import (
     ExecSpec,
     Exit,
     LogLine,
+    PauseError,
     RunSpec,
     Streams,
     TaskFile,
@@ -78,6 +80,8 @@ class MemoryRuntime:
         self._tasks: dict[str, _Task] = {}
         self.data: dict[str, TaskData] = {}
         """The result of `find_data`, by image."""
+        self.thaws_at: dict[str, float] = {}
+        """For each paused task, the loop's time at which its pause reaches the limit."""
         self.awaits_disks: dict[str, Callable[[], bool] | None] = {}
         """The argument of the latest `stop` of each task."""
 
@@ -205,6 +209,26 @@ class MemoryRuntime:
         task = self._tasks.get(task_id)
         if task is not None and task.is_started:
             task.receive_signal(number)
+
+    @asynccontextmanager
+    async def paused(self, task_ids: Sequence[str], limit_s: float) -> AsyncGenerator[None]:
+        """See `Runtime.paused`. Scripts go on, so a simulated writer must follow `thaws_at`."""
+        clock = asyncio.get_running_loop().time
+        if taken := self.thaws_at.keys() & task_ids:
+            raise PauseError(min(taken), "is paused by another export", is_busy=True)
+        runs = {it: self._tasks[it] for it in task_ids}
+        self.thaws_at |= dict.fromkeys(task_ids, clock() + limit_s)
+        try:
+            yield
+            for key, run in runs.items():
+                if run.ended.is_set():
+                    raise PauseError(key, "was stopped or got a signal during the pause")
+                if clock() >= self.thaws_at[key]:
+                    cause = f"was thawed because the pause reached its limit, {limit_s:g} s"
+                    raise PauseError(key, cause)
+        finally:
+            for key in task_ids:
+                del self.thaws_at[key]
 
     async def reset(self, run_spec: RunSpec) -> None:
         """See `Runtime.reset`."""

@@ -5,11 +5,13 @@ concurrently, but a check that hangs does not delay the others.
 
 Starting a check and reading its output cost the daemon CPU time, which no limit of the task covers.
 All checks therefore share a budget. Waiting for it delays a result, and does not change it.
+
+Invariant: a check that fails while an export pauses the task, or a task of its stack, is repeated.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import ExitStack, aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator
+from contextlib import ExitStack, aclosing, contextmanager
 from dataclasses import dataclass, field
 
 from cluster.agent.tasks.health import Probe, judge, pause_s
@@ -49,6 +51,48 @@ class _Budget:
                 await asyncio.sleep(1 / self._per_s)
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class _Pause:
+    task_ids: Collection[str]
+    has_ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class CheckExcuses:
+    """Tells the checks in progress about the pauses that overlap them."""
+
+    def __init__(self) -> None:
+        self._pauses: set[_Pause] = set()
+        self._overlaps: dict[object, list[_Pause]] = {}
+
+    @contextmanager
+    def excusing(self, task_ids: Collection[str]) -> Generator[None]:
+        """Count no failure of the tasks' checks that overlaps the block, which must be brief."""
+        pause = _Pause(task_ids)
+        self._pauses.add(pause)
+        for overlaps in self._overlaps.values():
+            overlaps.append(pause)
+        try:
+            yield
+        finally:
+            self._pauses.remove(pause)
+            pause.has_ended.set()
+
+    async def run(self, task_id: str, check: Callable[[], Awaitable[CheckResult]]) -> CheckResult:
+        """Run a check, and again after any pause during which it has failed."""
+        key = object()
+        try:
+            while True:
+                overlaps = self._overlaps[key] = list(self._pauses)
+                result = await check()
+                excuses = [it for it in overlaps if task_id in it.task_ids]
+                if result.has_passed or not excuses:
+                    return result
+                for pause in excuses:
+                    await pause.has_ended.wait()
+        finally:
+            del self._overlaps[key]
+
+
 @dataclass(frozen=True, slots=True)
 class HealthChecks:
     """Runs the health checks of all tasks on a node, with a shared concurrency limit and budget."""
@@ -57,11 +101,12 @@ class HealthChecks:
     """Limits the number of checks that start concurrently."""
     now: Callable[[], float]
     """Returns the Unix time in seconds."""
+    excuses: CheckExcuses = field(default_factory=CheckExcuses)
     _checks: _Budget = field(default_factory=lambda: _Budget(CHECKS_PER_S))
     _reads: _Budget = field(default_factory=lambda: _Budget(READS_PER_S))
 
     async def monitor(
-        self, execute: Execute, probe: Probe, before: HealthReport
+        self, task_id: str, execute: Execute, probe: Probe, before: HealthReport
     ) -> AsyncGenerator[HealthReport]:
         """Run health checks without end, and yield the updated report after each.
 
@@ -75,11 +120,14 @@ class HealthChecks:
         while True:
             await asyncio.sleep(pause_s(probe, report.health, clock() - begun))
             age_s = clock() - begun
-            report = judge(probe, report, await self.check(execute, probe), age_s)
+            report = judge(probe, report, await self.check(task_id, execute, probe), age_s)
             yield report
 
-    async def check(self, execute: Execute, probe: Probe) -> CheckResult:
+    async def check(self, task_id: str, execute: Execute, probe: Probe) -> CheckResult:
         """Run one health check until it exits or times out, and return its result."""
+        return await self.excuses.run(task_id, lambda: self._attempt(execute, probe))
+
+    async def _attempt(self, execute: Execute, probe: Probe) -> CheckResult:
         loop, output, reads = asyncio.get_running_loop(), bytearray(), 0
         await self._checks.spend()
         await self.starts.acquire()

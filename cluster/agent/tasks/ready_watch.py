@@ -115,7 +115,8 @@ class ReadyWatch:
     async def _check(self, probe: Probe) -> CheckResult:
         """Run the command once. A fault of the runtime must not leave an old result in place."""
         try:
-            return await self._context.pacing.health_checks.check(self._execute, probe)
+            checks = self._context.pacing.health_checks
+            return await checks.check(self._local.task.id, self._execute, probe)
         except Exception as error:
             reason = f"failed to run the command: {type(error).__name__}"
             if reason != self._local.status.ready_error:

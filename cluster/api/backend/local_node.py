@@ -1,6 +1,7 @@
 """The API's interface to the tasks, images, volumes and diagnostics of the local node."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from ipaddress import IPv4Network
@@ -207,6 +208,8 @@ class LocalTasks:
     """Returns the name and the host directory of each of a task's volumes, by mount target."""
     images: ImageProvider | None = None
     """Provides the images of tasks, including those that only other nodes have."""
+    excusing_checks: Callable[[Collection[str]], AbstractContextManager[object]] = nullcontext
+    """During the block, the failed health and readiness checks of the tasks do not count."""
 
     @property
     def with_guests(self) -> Assignment:

@@ -1,9 +1,10 @@
 """The shim's main loop, which runs as PID 1 of a task's PID namespace.
 
 The shim starts the command, logs its output, forwards signals to it (as PID 1, the command would
-ignore them), reaps orphans and records the exit code. Only the command is confined: the shim stays
-in the daemon's user namespace and, unless the task is a container, in its mount namespace. It
-leaves the daemon's network namespace only for a task that has a user namespace.
+ignore them), reaps orphans, bounds pauses (`freezer`) and records the exit code. Only the command
+is confined: the shim stays in the daemon's user namespace and, unless the task is a container, in
+its mount namespace. It leaves the daemon's network namespace only for a task that has a user
+namespace.
 
 `zygote` calls `supervise` in a forked process. After the start, the daemon learns the task's state
 only through the task's directory.
@@ -28,7 +29,7 @@ import socket
 import time
 
 from cluster.linux import syscalls
-from cluster.runtime.shim import bundle, isolation, log_format, terminal
+from cluster.runtime.shim import bundle, freezer, isolation, log_format, terminal
 from cluster.runtime.shim.config import ShimConfig
 from cluster.runtime.shim.console import AWAITED, Console
 from cluster.runtime.shim.log_format import LogWriter
@@ -93,13 +94,19 @@ def supervise(
     if is_disconnected(daemon):
         os.unlink(f"{directory}/{ALIVE}")
         return 1
+    try:
+        pauses = freezer.listen(directory)
+    except OSError as error:
+        os.unlink(f"{directory}/{ALIVE}")
+        daemon.sendall(f"failed to create the shim's socket: {error.strerror}".encode())
+        return 1
     wake = _catch_signals()
     command, streams, failure = _start(config)
     if failure:
         os.unlink(f"{directory}/{ALIVE}")
         daemon.sendall(failure)
         return 1
-    supervision = _Supervision(command, streams, wake, config, forwarder)
+    supervision = _Supervision(command, streams, wake, config, forwarder=forwarder, pauses=pauses)
     os.write(alive, b"%d" % command)
     with contextlib.suppress(OSError):  # if the daemon died, its successor adopts the task
         daemon.sendall(STARTED)
@@ -214,7 +221,9 @@ class _Supervision:
         streams: _Streams,
         wake: int,
         config: ShimConfig,
+        *,
         forwarder: socket.socket | None,
+        pauses: socket.socket,
     ) -> None:
         directory = config.directory
         self._command = command
@@ -227,6 +236,7 @@ class _Supervision:
         for descriptor in (wake, *self._outputs):
             self._poll.register(descriptor, select.POLLIN)
         self._queue = LogQueue(forwarder, self._log, self._poll) if forwarder else None
+        self._freezer = freezer.Freezer(self._poll, pauses)
         self._console: Console | None = None
         is_awaited = os.path.exists(f"{directory}/{AWAITED}")  # noqa: PTH110
         if streams.stdin_fd >= 0 or is_awaited:
@@ -245,12 +255,13 @@ class _Supervision:
         """Serve the command until it exits, kill the remaining processes and record the exit."""
         self._reap()  # the command may have exited before its SIGCHLD could be caught
         while self._status is None:
-            wait_s = self._console.wait_s if self._console is not None else 0.0
-            for descriptor, events in self._poll.poll(1000 * wait_s if wait_s else None):
+            for descriptor, events in self._poll.poll(self._timeout_ms()):
                 self._serve(descriptor, events)
+            self._freezer.expire()
             if self._console is not None:
                 self._pause_outputs()
         _kill_all()
+        self._freezer.close()
         with contextlib.suppress(ChildProcessError):
             while True:
                 os.wait()
@@ -267,7 +278,14 @@ class _Supervision:
             _write_durably(f"{self._directory}/{LAST_SIGNAL}", b"%d\n" % self._last_signal)
         _write_durably(f"{self._directory}/{EXIT}", b"%d\n" % exit_code(self._status))
 
+    def _timeout_ms(self) -> float | None:
+        console_s = self._console.wait_s if self._console is not None else 0.0
+        waits_s = (console_s or None, self._freezer.wait_s)
+        return min((1000 * it for it in waits_s if it is not None), default=None)
+
     def _serve(self, descriptor: int, events: int) -> None:
+        if self._freezer.serve(descriptor):
+            return
         if descriptor == self._wake:
             self._handle_signals(os.read(self._wake, _READ_BYTES_MAX))
         elif self._queue is not None and descriptor == self._queue.descriptor:
@@ -307,7 +325,9 @@ class _Supervision:
                 self._reap()
             elif number == KILL_ALL:
                 _kill_all()
+                self._freezer.thaw(freezer.SIGNALED)
             else:
+                self._freezer.thaw(freezer.SIGNALED)
                 self._last_signal = number
                 if self._status is None:
                     os.kill(self._command, number)

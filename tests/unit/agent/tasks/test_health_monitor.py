@@ -250,7 +250,7 @@ class Counted:
 
     async def monitor(self, checks: HealthChecks) -> None:
         healthy = HealthReport(Health.HEALTHY)
-        async for report in checks.monitor(self.execute, self._probe, healthy):
+        async for report in checks.monitor("task", self.execute, self._probe, healthy):
             self.failures += report.health is not Health.HEALTHY
 
     async def execute(self, _spec: ExecSpec) -> Exec:
@@ -269,6 +269,24 @@ class Counted:
 
     async def close(self) -> None:
         pass
+
+
+@pytest.mark.parametrize(("paused", "failures"), [("task", 0), ("other", 1)])
+@virtual
+async def test_check_that_times_out_during_a_pause_is_repeated(paused: str, failures: int) -> None:
+    checks = HealthChecks(asyncio.Semaphore(CHECKS_MAX), lambda: 0.0)
+    task = Counted(10)
+    answers = asyncio.Event()
+    task.wait = lambda: asyncio.sleep(0 if answers.is_set() else 60, 0)
+    async with TaskGroup() as group:
+        monitor = group.create_task(task.monitor(checks))
+        await asyncio.sleep(10.05)  # the first check has begun
+        with checks.excuses.excusing([paused]):
+            await asyncio.sleep(5)
+        answers.set()
+        await asyncio.sleep(1)
+        monitor.cancel()
+    assert (task.failures, task.starts) == (failures, 2 - failures)
 
 
 async def monitor_all(tasks: Sequence[Counted], duration_s: float) -> None:
