@@ -14,7 +14,7 @@ from cluster.runtime.stats import processes_of
 from tests.support.deadlines import PROMPT_S
 from tests.unit.runtime.run_specs import run_spec
 
-BUSY = ("sh", "-c", "echo ready; while true; do sleep 0.002; done")
+BUSY = ("sh", "-c", "echo ready; while true; do sleep 0.01; done")
 
 
 class Task:
@@ -25,6 +25,7 @@ class Task:
         self.spec = run_spec(*BUSY)
         self.id = self.spec.task_id
         self.directory = directory / self.id
+        self.shells = []
 
     def paused(self, limit_s=PROMPT_S):
         return self.runtime.paused([self.id], limit_s)
@@ -32,9 +33,19 @@ class Task:
     def pids(self):
         return {it.pid for it in processes_of(self.runtime.pid(self.id))}
 
+    def find_shells(self):
+        processes = processes_of(self.runtime.pid(self.id))
+        self.shells = [it.pid for it in processes if it.command.startswith("sh ")]
+        return self.shells
+
     async def runs(self, timeout_s=PROMPT_S):
-        before = self.pids()
-        return await poll_until(lambda: bool(self.pids() - before), timeout_s, 0.03)
+        """Return whether one of its shells starts another child, and reaps it."""
+
+        def faults():
+            return [Path(f"/proc/{it}/stat").read_text().split()[10] for it in self.shells]
+
+        before = faults()
+        return await poll_until(lambda: faults() != before, timeout_s, 0.01)
 
 
 def use_v2_freezer(runtime, task, monkeypatch):
@@ -64,7 +75,7 @@ async def task(runtime, tmp_path, monkeypatch):
         monkeypatch.setattr(runtime._pauser, "_control_file", lambda _: None)
     await runtime.prepare(task.spec)
     await runtime.start(task.spec, None)
-    assert await task.runs()
+    assert await poll_until(task.find_shells, PROMPT_S, 0.05)
     yield task
     await runtime.remove(task.id)
     if group:
@@ -73,6 +84,7 @@ async def task(runtime, tmp_path, monkeypatch):
 
 async def test_pause_freezes_command_and_execs_and_delays_new_execs(task):
     running = await task.runtime.execute(task.spec, ExecSpec(BUSY))
+    assert len(task.find_shells()) >= 2
     async with asyncio.TaskGroup() as group, task.paused():
         late = group.create_task(task.runtime.execute(task.spec, ExecSpec(("true",))))
         assert not await task.runs(0.1)
