@@ -33,10 +33,11 @@ OWN_GROUPS = Path("/proc/self/cgroup")
 PARENT = "hivewire"
 """Name of the parent cgroup of all tasks on this host."""
 CONTROLLERS = ("memory", "cpu", "pids")
-UNLIMITED_CONTROLLERS = ("cpuacct", "cpuset")
+UNLIMITED_CONTROLLERS = ("cpuacct", "cpuset", "freezer")
 """Cgroup v1 controllers in which each task gets a cgroup, although no limit is set there.
 
-The JVM ignores a container's memory and CPU limits unless it also finds these controllers.
+The JVM ignores a container's memory and CPU limits unless it also finds `cpuacct` and `cpuset`.
+Exports pause tasks with `freezer`.
 """
 DEFAULT_PIDS_MIN, DEFAULT_PIDS_MAX = 2048, 32_768
 TASKS_PIDS_RATIO = 0.75
@@ -62,11 +63,7 @@ class Cgroups:
     It may also be listed in `parents`. None if this node cannot create such cgroups.
     """
     unlimited_parents: tuple[Path, ...] = ()
-    """Directories under which each task gets a cgroup v1 `cpuacct` or `cpuset` cgroup.
-
-    No limits are set in these cgroups. They exist because the JVM needs them to detect other
-    limits.
-    """
+    """Directories under which each task gets a cgroup of the `UNLIMITED_CONTROLLERS`."""
 
     def members_files(self, name: str) -> tuple[str, ...]:
         """Return the control files that a process writes to in order to join task `name`'s cgroups.

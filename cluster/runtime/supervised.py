@@ -14,6 +14,7 @@ A task's directory is named after its ID, has mode 0700, and contains:
     output, output.*               the log
     alive                          locked while the shim runs
     exit                           the exit code
+    freezer                        the shim's socket for pauses
     durable                        marks a writable layer that must be kept (see `restart`)
     image                          the image of a container (see `container`)
 
@@ -85,6 +86,7 @@ from cluster.runtime.stats import UsageReader, command_pid, processes_of
 from cluster.runtime.supervision.apparmor_profile import ProfileLoader
 from cluster.runtime.supervision.evictor import Evictor
 from cluster.runtime.supervision.mounter import Mounter, raise_if_storage_may_return
+from cluster.runtime.supervision.pauser import Pauser
 from cluster.runtime.supervision.shim_lock import (
     has_ended,
     kill_lost,
@@ -213,6 +215,7 @@ class SupervisedRuntime:
         )
         self._containers = ContainerDriver(images, self._storage)
         self._cgroups = Cgroups.detect() if cgroups is None else cgroups
+        self._pauser = Pauser(self._cgroups)
         self._launcher = Launcher() if launcher is None else launcher
         self._apparmor = ProfileLoader()
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="runtime")
@@ -410,6 +413,12 @@ class SupervisedRuntime:
             signal_task(pidfd, number)
             os.close(pidfd)
 
+    def paused(
+        self, task_ids: Sequence[str], limit_s: float
+    ) -> contextlib.AbstractAsyncContextManager[None]:
+        """Freeze tasks during a block. See `Runtime.paused`."""
+        return self._pauser.paused([self._task_directory(it) for it in task_ids], limit_s)
+
     async def execute(self, run_spec: RunSpec, spec: ExecSpec) -> Exec:
         """Start an exec process in a running task.
 
@@ -431,7 +440,8 @@ class SupervisedRuntime:
                 launch.has_user_namespace = needs_user_namespace(run_spec.options)
                 self._last_execs[run_spec.task_id] = (run_spec, spec), launch
             launch.has_apparmor = await self._apparmor.ensure()
-            command = await self._launcher.enter(launch, shim, has_input=spec.has_input)
+            async with self._pauser.entering(run_spec.task_id):
+                command = await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:
             raise TaskRuntimeError(f"failed to start the exec process: {error}") from error
         finally:
@@ -534,7 +544,9 @@ class SupervisedRuntime:
     async def adopt(self) -> Sequence[str]:
         """Return the sorted IDs of all tasks that have a directory, whether running or not."""
         paths = self._directory.iterdir() if self._directory.exists() else ()
-        return sorted(path.name for path in paths if path.is_dir())
+        task_ids = sorted(path.name for path in paths if path.is_dir())
+        self._pauser.thaw_abandoned(task_ids)
+        return task_ids
 
     def image(self, task_id: str) -> Image | None:
         """Return the image of a running or exited container, or None for other tasks."""

@@ -560,7 +560,7 @@ class TaskRunner:
     async def _check(self, probe: Probe) -> None:
         """Run health checks until one stops the task, or its process exits."""
         local = self.local
-        monitor = self._context.pacing.health_checks.monitor
+        monitor = partial(self._context.pacing.health_checks.monitor, local.task.id)
         while True:
             try:
                 execute = partial(self._context.runtime.execute, self._run_spec())

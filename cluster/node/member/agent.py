@@ -494,6 +494,7 @@ class Agent:
             has_networks=tasks.network.has_networks,
             volumes=self._volumes.used_by,
             images=self._images,
+            excusing_checks=tasks.pacing.health_checks.excuses.excusing,
         )
 
     # Callbacks of the manager session.
