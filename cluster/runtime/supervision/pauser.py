@@ -10,7 +10,7 @@ import os
 import signal
 import socket
 from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -32,7 +32,7 @@ _CAUSES = {
     freezer.SIGNALED: "was stopped or got a signal during the pause",
     freezer.EXITED: "exited during the pause",
 }
-_HALTED_STATES = (b"T", b"t", b"Z", b"X")
+_STOPPED_STATES, _DEAD_STATES = (b"T", b"t"), (b"Z", b"X")
 
 
 class Pauser:
@@ -119,6 +119,8 @@ class _Pause:
         """Whether the shim may have frozen the task, and has not reported the thaw."""
         self._stopped: Sequence[int] = ()
         """The PIDs of the task's processes, if there is no cgroup."""
+        self._threads: Mapping[Path, bool] = {}
+        """Their `_halted_threads`, when all had first stopped."""
 
     async def connect(self) -> None:
         try:
@@ -217,7 +219,9 @@ class _Pause:
 
     def _is_halted(self) -> bool:
         if self._control is None:
-            return bool(self._stopped) and all(map(_is_stopped, self._stopped))
+            threads = _halted_threads(self._stopped)
+            self._threads = self._threads or threads
+            return bool(threads) and threads == self._threads
         try:
             if self._control.name == _V1:
                 return self._control.read_bytes() == b"FROZEN\n"
@@ -235,14 +239,18 @@ def _thaw_cgroup(control: Path | None) -> None:
             control.write_bytes(_VALUES[control.name][1])
 
 
-def _is_stopped(pid: int) -> bool:
-    """Return whether no thread of a process can run until it gets SIGCONT."""
-    for thread in (PROC / f"{pid}/task").glob("*"):
+def _halted_threads(pids: Sequence[int]) -> dict[Path, bool]:
+    """Return whether each live thread `_awaits_vfork`, or nothing if one can still run."""
+    found: dict[Path, bool] = {}
+    for thread in (it for pid in pids for it in (PROC / f"{pid}/task").glob("*")):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             state = (thread / "stat").read_bytes().rpartition(b")")[2].split()[0]
-            if state not in _HALTED_STATES and not _awaits_vfork(thread):
-                return False
-    return True
+            if state in _DEAD_STATES:
+                continue
+            found[thread] = state not in _STOPPED_STATES
+            if found[thread] and not _awaits_vfork(thread):
+                return {}
+    return found
 
 
 def _awaits_vfork(thread: Path) -> bool:
