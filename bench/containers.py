@@ -20,7 +20,8 @@ from bench.reporting.output import print_line, ratio, value
 from bench.support.processes import pss
 from bench.support.services import time_service
 from cluster.formats.images.image import Image, OnProgress
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
+from cluster.images.session import ClusterManifests, no_cluster
 from cluster.images.store import ImageStore
 from cluster.local.lifecycle import start, stop
 from cluster.runtime.base import ExecSpec, RunSpec
@@ -59,10 +60,13 @@ class _PulledImages(ImageStore):
         *,
         is_restart: bool = False,
         is_local: bool = False,
+        cluster: ClusterManifests = no_cluster,
     ) -> Image:
         """Return an image from the store or its registry."""
         del is_local
-        return await super().ensure(reference, auth, on_progress, is_restart=is_restart)
+        return await super().ensure(
+            reference, auth, on_progress, is_restart=is_restart, cluster=cluster
+        )
 
 
 async def _measure_runtime(directory: Path) -> None:

@@ -19,7 +19,7 @@ SUITE = "trixie"
 _PACKAGES = (
     "base-files", "base-passwd", "bash", "dash", "coreutils", "util-linux", "mount", "libc-bin",
     "grep", "sed", "procps", "nftables", "iptables", "conntrack", "netbase", "libstdc++6", "crun",
-    "skopeo", "tini", "docker.io", "docker-cli", "wireguard-tools", "linux-image-cloud-amd64",
+    "tini", "docker.io", "docker-cli", "wireguard-tools", "linux-image-cloud-amd64",
     "python3",
 )  # fmt: skip
 _HERE = Path(__file__).parent

@@ -1,5 +1,5 @@
 """The node's image store: pulls, unpacks and garbage-collects container images.
 
-`store.ImageStore.ensure` is the entry point. skopeo downloads blobs from registries, a confined
+`store.ImageStore.ensure` is the entry point. A sandboxed client downloads blobs, a confined
 helper process unpacks each layer once, and the runtime mounts the layers with overlayfs.
 """

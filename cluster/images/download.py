@@ -1,39 +1,34 @@
-"""Downloads an image with skopeo, and watches it: progress, stalls and free disk space.
+"""Downloads the blobs of an image from its registry into the store.
 
-Invariant: skopeo sees no stored blob, and its output is untrusted. Each blob is verified as it is
-copied to the store, and the manifest must belong to the requested digest.
+Invariant: a blob is stored only if it matches a digest that the requested digest leads to. The
+registry client has no access to the store.
 """
 
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Collection, Coroutine
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from cluster.aio.task_group import ungrouped
 from cluster.formats.images.image import ImageError, OnProgress, Progress
-from cluster.formats.images.layer_archive import GZIP_MAGIC, LAYER_BYTES_MAX
+from cluster.formats.images.layer_archive import LAYER_BYTES_MAX
 from cluster.formats.images.manifest import (
-    LAYERS_MAX,
     MANIFEST_BYTES_MAX,
-    read_listed_untrusted,
+    read_blob_sizes_untrusted,
     read_manifest_untrusted,
 )
-from cluster.formats.images.reference import Reference
-from cluster.images.registry import Registry
-from cluster.images.staging import Staging, open_output, read_output_file
-from cluster.images.threads import in_thread, read_start
-from cluster.linux.file_tree import remove_tree
-from cluster.linux.free_space import check_space
+from cluster.images.registry import ARCHITECTURE
+from cluster.images.session import Session
+from cluster.images.staging import Staging
+from cluster.images.threads import in_thread
 
-STALLED_S = 120.0
-"""Time without any received data after which a pull fails."""
 PROGRESS_S = 0.5
 """Minimum interval between download progress events."""
-WATCH_S = 0.05
-"""Interval between free-space checks during a pull. skopeo can write gigabytes per second."""
-_BLOBS = "blobs/sha256"
+QUEUED_PARTS_MAX = 2
+"""Maximum number of one blob's parts that wait for the disk."""
+OPEN_BLOBS_MAX = 16
+"""Maximum number of incomplete blobs, which is above what an honest client has."""
 
 
 class Download:
@@ -51,164 +46,85 @@ class Download:
         Args:
             directory: Scratch directory in a private one. The caller deletes it afterward.
             blobs: The store's directory of SHA-256 blobs.
-            stored: Digests of stored blobs that need not be downloaded. skopeo learns them.
-            on_layer: Called with the digest and a verified copy of each gzip layer as it arrives.
-                The manifest is not known yet, and may not list it.
+            stored: Digests of stored layers that need not be downloaded.
+            on_layer: Called with the digest and a verified copy of each layer as it arrives.
         """
+        directory.mkdir(parents=True)
         self._on_layer = on_layer
         self._staging = Staging(directory, blobs)
         self._blobs = blobs
         self._stored = stored
-        self._out = directory / "out"
-        received = self._out / _BLOBS
-        received.mkdir(parents=True)
-        # skopeo skips a layer for which any file exists.
-        placeholders = [received / it.partition(":")[2] for it in stored]
-        for path in (*placeholders, received, received.parent):
-            path.touch()
-            path.chmod(0o777)
+        self._complete: list[str] = []
 
-    async def run(
-        self, registry: Registry, pinned: Reference, auth: str, on_progress: OnProgress
-    ) -> str:
-        """Download and store the blobs of `pinned`, and return the digest of its manifest.
+    async def run(self, session: Session, on_progress: OnProgress) -> str:
+        """Download and store the blobs of an image, and return the digest of its manifest.
 
         Raises:
             ImageError: If the download fails or stalls, or its result is invalid.
-            OSError: If the disk is nearly full, or a blob is missing.
+            OSError: If the disk is nearly full.
         """
-        await self._copy(registry, pinned, auth, on_progress)
-        listing = await in_thread(read_output_file, self._out, "index.json", MANIFEST_BYTES_MAX + 1)
-        digest, *_ = *read_listed_untrusted(listing), ""
-        if digest != pinned.digest:
-            index = await registry.inspect(pinned, auth)  # other nodes need it too
-            if digest not in read_listed_untrusted(index):
-                raise ImageError(f"failed to pull {pinned.familiar()}: received another image")
-            await in_thread(self._publish, await in_thread(self._staging.put, index))
-        kept = await self._keep(digest)  # skopeo may have called it a layer
-        manifest = read_manifest_untrusted(await read_start(kept, MANIFEST_BYTES_MAX + 1))
-        await self._keep(manifest.config)
-        for layer in set(manifest.layers).difference(self._stored):
-            await self._keep(layer, LAYER_BYTES_MAX)
-        await in_thread(remove_tree, self._out)
+        on_progress(Progress("Pulling"))
+        digest, content = await session.platform_manifest(ARCHITECTURE)
+        index = await session.manifest((await session.resolve()).digest)  # other nodes need it
+        manifest, sizes = read_manifest_untrusted(content), read_blob_sizes_untrusted(content)
+        layers = [it for it in dict.fromkeys(manifest.layers) if it not in self._stored]
+        limits = {it: min(sizes[it] or LAYER_BYTES_MAX, LAYER_BYTES_MAX) for it in layers}
+        for layer in layers:
+            on_progress(Progress("Pulling fs layer", layer))
+        try:
+            await self._receive(
+                session, {**limits, manifest.config: MANIFEST_BYTES_MAX}, layers, on_progress
+            )
+        except ImageError, OSError:
+            with contextlib.suppress(OSError):  # for the next attempt
+                await in_thread(self._publish, self._complete)
+            raise
+        documents = [await in_thread(self._staging.put, it) for it in {content, index}]
+        await in_thread(self._publish, [*self._complete, *documents])
         return digest
 
-    async def _copy(
-        self, registry: Registry, pinned: Reference, auth: str, on_progress: OnProgress
+    async def _receive(
+        self,
+        session: Session,
+        limits: Mapping[str, int],
+        layers: Collection[str],
+        on_progress: OnProgress,
     ) -> None:
-        started: list[str] = []
+        """Stage blobs. `limits` has the maximum size of each in bytes, by digest."""
+        clock = asyncio.get_running_loop().time
+        received_bytes, reported_at = 0, clock()
+        writers: dict[str, tuple[asyncio.Queue[bytes], asyncio.Task[None]]] = {}
+        with ungrouped():
+            async with asyncio.TaskGroup() as group:
+                async for data in session.blobs(limits):
+                    blob = data.digest
+                    if blob not in writers:
+                        if len(writers) == OPEN_BLOBS_MAX:
+                            raise ImageError("invalid reply of the registry client: too many blobs")
+                        parts = asyncio.Queue[bytes](QUEUED_PARTS_MAX)
+                        writing = self._staging.receive(blob, _chunks(parts), limits[blob])
+                        writers[blob] = parts, group.create_task(writing)
+                    await writers[blob][0].put(data.content)
+                    received_bytes += len(data.content)
+                    if not data.content:
+                        await writers.pop(blob)[1]
+                        self._complete.append(blob)
+                        if blob in layers:
+                            self._on_layer(blob, self._staging.path(blob))
+                    if clock() >= reported_at + PROGRESS_S or len(self._complete) == len(limits):
+                        reported_at = clock()
+                        on_progress(Progress("Downloading", received_bytes=received_bytes))
 
-        def begin(digest: str) -> None:
-            if digest not in started and len(started) < LAYERS_MAX:
-                started.append(digest)
-                on_progress(Progress("Pulling fs layer", digest))
-
-        on_progress(Progress("Pulling"))
-        copy = registry.copy(pinned, self._out, auth, begin)
-        received = partial(_received_bytes, self._out, started)
-        try:
-            with ungrouped():
-                async with asyncio.TaskGroup() as group:
-                    copying = group.create_task(supervise(self._out, copy, received, on_progress))
-                    while not copying.done():
-                        await asyncio.wait((copying,), timeout=WATCH_S)
-                        for layer in tuple(started):
-                            await self._stage_if_complete(layer)
-        except ImageError, OSError:
-            for layer in set(started).difference(self._stored):  # for the next attempt
-                with contextlib.suppress(ImageError, OSError):
-                    await self._keep(layer, LAYER_BYTES_MAX)
-            raise
-
-    async def _stage_if_complete(self, layer: str) -> None:
-        """Verify and report a layer, once skopeo has given its file the final name."""
-        path = self._staging.path(layer)
-        name = f"{_BLOBS}/{path.name}"
-        if layer in self._stored or await in_thread(path.exists):
-            return
-        try:
-            await self._staging.adopt(layer, self._out, name, LAYER_BYTES_MAX)
-        except FileNotFoundError:
-            return
-        size_bytes = (await in_thread(path.stat)).st_size
-        await in_thread(self._discard, name, size_bytes)
-        if await read_start(path, len(GZIP_MAGIC)) == GZIP_MAGIC:
-            self._on_layer(layer, path)
-
-    def _discard(self, name: str, size_bytes: int) -> None:
-        """Free the disk space of skopeo's copy. Its size still counts as progress."""
-        with contextlib.suppress(OSError), open_output(self._out, name, os.O_RDWR) as file:
-            os.ftruncate(file.fileno(), 0)
-            os.ftruncate(file.fileno(), size_bytes)
-
-    async def _keep(self, digest: str, size_bytes_max: int = MANIFEST_BYTES_MAX) -> Path:
-        """Verify a blob of skopeo's output, store it, and return its path."""
-        name = f"{_BLOBS}/{self._staging.path(digest).name}"
-        await self._staging.adopt(digest, self._out, name, size_bytes_max)
-        return await in_thread(self._publish, digest)
-
-    def _publish(self, digest: str) -> Path:
-        path = self._staging.path(digest)
-        with path.open("rb") as file:
-            os.fsync(file)  # a stored layer is never downloaded again
-        link = path.with_suffix(".link")  # `on_layer` may still need the staged name
-        link.hardlink_to(path)
-        return link.replace(self._blobs / path.name)
+    def _publish(self, digests: Iterable[str]) -> None:
+        for path in map(self._staging.path, digests):
+            with path.open("rb") as file:
+                os.fsync(file)  # a stored layer is never downloaded again
+            link = path.with_suffix(".link")  # `on_layer` may still need the staged name
+            link.unlink(missing_ok=True)
+            link.hardlink_to(path)
+            link.replace(self._blobs / path.name)
 
 
-async def supervise(
-    directory: Path,
-    copy: Coroutine[None, None, None],
-    written: Callable[[], int],
-    on_progress: OnProgress,
-) -> None:
-    """Run a copy by skopeo, and abort it if it stalls or the disk runs low.
-
-    Args:
-        directory: The directory whose disk is watched.
-        written: Returns the number of bytes copied so far. It is called in a thread.
-        on_progress: Called with that number as it grows.
-
-    Raises:
-        ImageError: If the copy fails or stalls.
-        OSError: If the disk is nearly full.
-    """
-
-    def measure() -> int:
-        check_space(directory)
-        return written()
-
-    with ungrouped():
-        async with asyncio.TaskGroup() as group:
-            await _watch(group.create_task(copy), measure, on_progress)
-
-
-async def _watch(
-    copying: asyncio.Task[None], received: Callable[[], int], on_progress: OnProgress
-) -> None:
-    """Report download progress until the copy finishes, and raise ImageError if it stalls."""
-    clock = asyncio.get_running_loop().time
-    last, last_at = 0, clock()
-    while not copying.done():
-        await asyncio.wait((copying,), timeout=WATCH_S)
-        now = await in_thread(received)
-        if now != last and (copying.done() or clock() >= last_at + PROGRESS_S):
-            last, last_at = now, clock()
-            on_progress(Progress("Downloading", received_bytes=now))
-        elif clock() > last_at + STALLED_S:
-            raise ImageError(
-                f"pull stalled: no data received from the registry for {STALLED_S:.0f} s"
-            )
-
-
-def _received_bytes(layout: Path, downloading: list[str]) -> int:
-    """Return the number of bytes downloaded so far, including partial blobs."""
-    paths = [
-        *layout.glob("*-put-blob*"),
-        *(layout / "blobs" / it.replace(":", "/") for it in downloading),
-    ]
-    size = 0
-    for path in paths:
-        with contextlib.suppress(FileNotFoundError):
-            size += path.lstat().st_size
-    return size
+async def _chunks(parts: asyncio.Queue[bytes]) -> AsyncIterator[bytes]:
+    while chunk := await parts.get():
+        yield chunk

@@ -1,84 +1,57 @@
-"""Translates skopeo's errors into image errors, with Docker's wording where it exists (pure)."""
+"""Words a registry's failures, with Docker's wording where it exists, and a remedy (pure)."""
 
-import errno
-import re
+from typing import assert_never
 
 from cluster.formats.images.image import (
     AccessDeniedError,
     ImageError,
     ImageNotFoundError,
     LoginRequiredError,
+    RateLimitedError,
+    SilentRegistryError,
 )
-from cluster.formats.images.reference import Reference
+from cluster.images.distribution.messages import Call, Cause, Failure, GetBlobs, Purpose, Target
 
 TEXT_CHARS_MAX = 500
-_FATAL = re.compile(r'level=fatal msg="((?:[^"\\]|\\.)*)"')
-_CONTEXT = re.compile(
-    r"(?:initializing source|Error parsing image name|Error reading manifest"
-    r"|reading manifest \S+ in|authenticating creds for) \S+ ?"
-)
-"""Prefixes that skopeo adds to the registry's own message."""
-_UNAUTHORIZED = ("unauthorized", "authentication required", "invalid username/password")
-_DENIED = ("denied", "forbidden")
-_UNKNOWN = ("manifest unknown", "name unknown", "name invalid", "repository name not known")
-_DISK_FULL = {"no space left on device": errno.ENOSPC, "disk quota exceeded": errno.EDQUOT}
-_OTHER_PLATFORM = "no image found in"
-_INVALID_REFERENCE = "invalid reference format"
 
 
-def explain(error: str, reference: Reference) -> ImageError:
-    """Convert skopeo's error output for a pull or lookup into the matching `ImageError`."""
-    text = _registry_message(error)
-    lowered = text.lower()
-    if any(word in lowered for word in _UNKNOWN):
-        return ImageNotFoundError(f"manifest for {reference.familiar()} not found: {text}")
-    is_unauthorized = any(word in lowered for word in _UNAUTHORIZED)
-    if is_unauthorized or any(word in lowered for word in _DENIED):
-        return (LoginRequiredError if is_unauthorized else AccessDeniedError)(
-            f"pull access denied for {reference.familiar_name}, repository does not exist or may "
-            f"require 'docker login': {text}"
-        )
-    if reference.domain.startswith("[") and _INVALID_REFERENCE in lowered:
-        return ImageError(
-            f"this version of skopeo does not accept the IPv6 address {reference.domain} as a "
-            "registry: use a hostname"
-        )
-    if _OTHER_PLATFORM in lowered:
-        return ImageNotFoundError(f"no matching manifest for this host's CPU architecture: {text}")
-    return ImageError(text)
+def explain(failure: Failure, call: Call, target: Target) -> ImageError:
+    """Convert the untrusted failure of a call into the matching `ImageError`."""
+    name, verb = target.reference, target.purpose.value
+    text = "".join(it if it.isprintable() else " " for it in failure.text[:TEXT_CHARS_MAX])
+    is_login = target.purpose is Purpose.LOGIN
+    failed = f"login to {name.domain} failed" if is_login else f"failed to {verb} {name.familiar()}"
+    match failure.cause:
+        case Cause.UNAUTHORIZED | Cause.DENIED if is_login:
+            return LoginRequiredError(f"{failed}: {text}")
+        case Cause.UNAUTHORIZED | Cause.DENIED:
+            needs_login = failure.cause is Cause.UNAUTHORIZED and target.purpose is Purpose.PULL
+            return (LoginRequiredError if needs_login else AccessDeniedError)(
+                f"{verb} access denied for {name.familiar_name}, repository does not exist or may "
+                f"require 'docker login': {text}"
+            )
+        case Cause.NOT_FOUND if target.purpose is Purpose.PULL and not isinstance(call, GetBlobs):
+            return ImageNotFoundError(f"manifest for {name.familiar()} not found: {text}")
+        case Cause.LIMITED:
+            return RateLimitedError(
+                f"{text.rstrip('.')}. Registry {name.domain} has a rate limit. "
+                f"{_limit_remedy(target)}"
+            )
+        case Cause.SILENT:
+            return SilentRegistryError(
+                f"request to registry {name.domain} timed out: {text}. Check the node's DNS, "
+                "firewall and HTTPS_PROXY"
+            )
+        case Cause.NOT_FOUND | Cause.OTHER:
+            return ImageError(text if target.purpose is Purpose.PULL else f"{failed}: {text}")
+        case _:
+            assert_never(failure.cause)
 
 
-def check_disk_full(error: str) -> None:
-    """Raise the `OSError` of a full disk if skopeo's error output reports one."""
-    for message, number in _DISK_FULL.items():
-        if message in error:
-            raise OSError(number, message)
-
-
-def explain_login(error: str, domain: str) -> ImageError:
-    """Convert skopeo's error output for a login into the matching `ImageError`."""
-    text = _registry_message(error)
-    is_refused = any(word in text.lower() for word in (*_UNAUTHORIZED, *_DENIED))
-    return (LoginRequiredError if is_refused else ImageError)(f"login to {domain} failed: {text}")
-
-
-def explain_push(error: str, reference: Reference) -> ImageError:
-    """Convert skopeo's error output for a push into the matching `ImageError`."""
-    text = _registry_message(error)
-    if any(word in text.lower() for word in (*_UNAUTHORIZED, *_DENIED)):
-        return AccessDeniedError(
-            f"push access denied for {reference.familiar_name}, repository does not exist or may "
-            f"require 'docker login': {text}"
-        )
-    return ImageError(f"failed to push {reference.familiar()}: {text}")
-
-
-def _registry_message(error: str) -> str:
-    fatal = _FATAL.findall(error)
-    text = (
-        fatal[-1]
-        if fatal
-        else (error.splitlines() or ["skopeo failed without an error message"])[-1]
-    )
-    text = re.sub(r"\\(.)", r"\1", text)
-    return _CONTEXT.sub("", text).strip()[:TEXT_CHARS_MAX]
+def _limit_remedy(target: Target) -> str:
+    if target.purpose is not Purpose.PULL:
+        return "Try again later"
+    mirror = "add a mirror to /etc/containers/registries.conf on each node"
+    if target.credentials:
+        return f"It applies to your login: try again later, or {mirror}"
+    return f"For a higher one, log in and pass --with-registry-auth, or {mirror}"

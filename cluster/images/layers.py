@@ -53,7 +53,7 @@ class LayerSource:
     blob: str
     """Digest of the blob, as the manifest lists it."""
     archive: Path
-    """The blob's content, plain or compressed with gzip."""
+    """The blob's content, plain or compressed."""
     diff_id: str
     """Digest that the image claims for the uncompressed content."""
     draft: Draft | None = None

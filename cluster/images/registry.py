@@ -1,60 +1,45 @@
-"""The registry client, built on skopeo, which handles mirrors, TLS, tokens and retries.
+"""A node's access to registries: lookups, downloads, pushes and logins.
 
-skopeo reads the host's existing Docker and Podman settings: registries.conf(5) and the certificates
-in /etc/docker/certs.d.
+Each operation starts a sandboxed client (`cluster.images.distribution`) for one image.
 """
 
 import asyncio
 import base64
 import binascii
-import hashlib
-import os
-import re
-from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import asynccontextmanager
+import platform
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
+from weakref import WeakValueDictionary
 
 import msgspec
 
-from cluster.formats.images.image import ImageError
+from cluster.formats.images.image import ImageError, SilentRegistryError
 from cluster.formats.images.manifest import (
-    MANIFEST_BYTES_MAX,
     ImageDescription,
     ManifestOrIndex,
     read_description_untrusted,
     read_manifest_or_index_untrusted,
+    read_manifest_untrusted,
 )
 from cluster.formats.images.reference import Reference, registry_domain
-from cluster.images import skopeo
-from cluster.images.error_messages import check_disk_full, explain, explain_login, explain_push
-from cluster.images.sandbox import Access
-from cluster.images.skopeo import OnLine, Runner, SkopeoCall
-from cluster.images.threads import in_thread
+from cluster.images.distribution import channel
+from cluster.images.distribution.messages import Credentials, Login, Purpose, Push, Target
+from cluster.images.manifest_cache import ManifestCache
+from cluster.images.session import ClusterManifests, Session, no_cluster
+from cluster.images.staging import Staging
 from cluster.model.errors import InvalidArgumentError
+from cluster.model.node import go_architecture
 from cluster.model.service import Platform
 
-ANSWER_TIMEOUT_S = 60.0
-"""Timeout of lookups and logins. A pull has no timeout as long as data keeps arriving."""
+RESPONSE_S = 15.0
+"""Time without a response after which a request fails, as in Docker."""
 SILENT_S = 10.0
-"""Time without an answer after which a caller uses its alternative to the registry."""
+"""The time that applies instead if the caller has an alternative to the registry."""
 STILL_SILENT_S, SILENCE_KEPT_S = 2.0, 60.0
-"""The shorter time that applies instead to a registry that was silent, and for how long."""
-PUSH_TIMEOUT_S = 6 * 3600.0
-"""Timeout of a push. skopeo does not report whether data is still flowing."""
-RETRIES = 2
-"""Number of times that skopeo retries a pull or push after a transient failure, with backoff."""
+"""The time that such a caller waits for the first response after a silence, and for how long."""
 AUTH_CHARS_MAX = 64 * 1024
-_COPYING = re.compile(r"Copying blob (sha256:[0-9a-f]{64})")
-
-
-class Credentials(msgspec.Struct):
-    """Registry credentials, as sent in Docker's X-Registry-Auth header."""
-
-    username: str = ""
-    password: str = ""
-    identitytoken: str = ""
-    serveraddress: str = ""
+ARCHITECTURE = go_architecture(platform.machine())
 
 
 def read_auth_untrusted(header: str) -> Credentials:
@@ -65,225 +50,148 @@ def read_auth_untrusted(header: str) -> Credentials:
     """
     try:
         sent = base64.urlsafe_b64decode(header + "=" * (-len(header) % 4))
-        found = msgspec.json.decode(sent or b"{}", type=Credentials | None) or Credentials()
+        found = msgspec.json.decode(sent or b"{}", type=Credentials | None)
     except binascii.Error, ValueError, RecursionError, msgspec.MsgspecError:
         raise InvalidArgumentError(
             "invalid X-Registry-Auth header: expected a base64url-encoded JSON object"
         ) from None
     # Without a login, dockerode sends a service's whole spec here. Such a header is not stored.
-    if found != Credentials() and len(header) > AUTH_CHARS_MAX:
+    if found not in (None, Credentials()) and len(header) > AUTH_CHARS_MAX:
         raise InvalidArgumentError("the X-Registry-Auth header is too long")
-    return found
+    return Credentials() if found is None else found
 
 
 class Registry:
-    """Client for container registries. `auth` arguments are X-Registry-Auth header values."""
+    """Client for container registries. `auth` arguments are X-Registry-Auth header values.
 
-    def __init__(self, run: Runner = skopeo.run) -> None:
-        """Use `run` to execute skopeo, either locally or through a relay."""
-        self._run = run
+    Methods raise `ImageError`, or a subclass if the registry refuses, limits or does not respond.
+    """
+
+    def __init__(self, connect: channel.Connect = channel.connect) -> None:
+        """Use `connect` to start clients, either locally or through a relay."""
+        self._connect = connect
+        self.manifests = ManifestCache()
+        self._lookups = WeakValueDictionary[Reference, asyncio.Lock]()
+        """Makes concurrent lookups of one image request its manifests only once."""
         self._silent_until: dict[str, float] = {}
         """The monotonic time until which each domain counts as silent."""
 
     @asynccontextmanager
-    async def unless_silent(self, domain: str) -> AsyncGenerator[None]:
-        """Limit the time of a lookup for which the caller has an alternative.
-
-        A registry that was silent is still asked, so that its return is noticed at once.
-
-        Raises:
-            ImageError: If the block takes too long.
-        """
-        now = asyncio.get_running_loop().time()
-        self._silent_until = {it: at for it, at in self._silent_until.items() if at > now}
-        try:
-            async with asyncio.timeout(
-                STILL_SILENT_S if domain in self._silent_until else SILENT_S
-            ):
-                yield
-        except TimeoutError:
-            self._silent_until.setdefault(domain, now + SILENT_S + SILENCE_KEPT_S)
-            raise ImageError(f"request to registry {domain} timed out") from None
-        self._silent_until.pop(domain, None)
-
-    async def inspect(self, reference: Reference, auth: str = "") -> bytes:
-        """Fetch the raw manifest or index of `reference` from its registry.
-
-        Raises:
-            ImageError: If the image is not found, access is denied or the registry is unreachable.
-        """
-        content = await self._inspect(reference, auth, "--raw")
-        if reference.digest not in ("", f"sha256:{hashlib.sha256(content).hexdigest()}"):
-            raise ImageError(f"the manifest of {reference.familiar()} does not match its digest")
-        return content
-
-    async def describe(self, reference: Reference, auth: str = "") -> ManifestOrIndex:
-        """Fetch the digest, media type and supported platforms of `reference` from its registry.
-
-        Raises:
-            ImageError: If the image is not found, access is denied or the registry is unreachable.
-        """
-        found = read_manifest_or_index_untrusted(await self.inspect(reference, auth))
-        if found.is_index:
-            return found
-        image = await self.configuration(replace(reference, tag="", digest=found.digest), auth)
-        return replace(found, platforms=(Platform(image.os, image.architecture),))
-
-    async def configuration(self, reference: Reference, auth: str = "") -> ImageDescription:
-        """Fetch an image's configuration. Of an index, that is the one for this host's platform.
-
-        Raises:
-            ImageError: If the image is not found, access is denied or the registry is unreachable.
-        """
-        return read_description_untrusted(await self._inspect(reference, auth, "--raw", "--config"))
-
-    async def digest(self, reference: Reference, auth: str = "") -> str:
-        """Resolve `reference` to its current digest in the registry.
-
-        Raises:
-            ImageError: If the image is not found, access is denied or the registry is unreachable.
-        """
-        return f"sha256:{hashlib.sha256(await self.inspect(reference, auth)).hexdigest()}"
-
-    async def copy(
-        self, reference: Reference, layout: Path, auth: str, on_layer: Callable[[str], object]
-    ) -> None:
-        """Download the image for this host's architecture into an OCI layout, which is untrusted.
+    async def session(
+        self,
+        reference: Reference,
+        auth: str,
+        cluster: ClusterManifests = no_cluster,
+        *,
+        has_alternative: bool = False,
+    ) -> AsyncGenerator[Session]:
+        """Yield a session that reads an image.
 
         Args:
-            reference: The image.
-            layout: An existing directory. Layers for which it has a file are not downloaded.
-            auth: X-Registry-Auth header value.
-            on_layer: Called with the digest of each layer when its download starts.
-
-        Raises:
-            ImageError: If the image is not found, access is denied or the download fails.
-            OSError: If the disk is full.
+            cluster: Provides the manifests that other nodes have.
+            has_alternative: Whether to wait less for a silent registry. One that was silent is
+                still asked, so that its return is noticed at once.
         """
-        options = [
-            "--preserve-digests",  # conversion to OCI would drop Docker's health checks
-            "--remove-signatures",
-            f"--retry-times={RETRIES}",
-        ]
-        options += ["--src-tls-verify=false"] if reference.is_local else []
-        arguments = [*options, f"docker://{reference.pinned}", "oci:/out:image"]
-        access = Access(output=str(layout), has_network=True)
-        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth), access=access)
-        await self._perform(call, reference, _layer_reader(on_layer))
+        clock, domain = asyncio.get_running_loop().time, reference.domain
+        self._silent_until = {it: at for it, at in self._silent_until.items() if at > clock()}
+        first_s = response_s = SILENT_S if has_alternative else RESPONSE_S
+        if has_alternative and domain in self._silent_until:
+            first_s = STILL_SILENT_S
+        target = Target(reference, _credentials(domain, auth), Purpose.PULL, first_s, response_s)
+        try:
+            async with self._connect(target) as client:
+                yield Session(client, target, self.manifests, cluster)
+        except SilentRegistryError:
+            self._silent_until.setdefault(domain, clock() + SILENCE_KEPT_S)
+            raise
+        self._silent_until.pop(domain, None)
+
+    async def digest(
+        self, reference: Reference, auth: str = "", *, has_alternative: bool = False
+    ) -> str:
+        """Check the access to an image, and return its current digest. See `session`."""
+        async with self.session(reference, auth, has_alternative=has_alternative) as session:
+            return (await session.resolve()).digest
+
+    async def describe(
+        self,
+        reference: Reference,
+        auth: str = "",
+        cluster: ClusterManifests = no_cluster,
+        architectures: Iterable[str] = (),
+    ) -> ManifestOrIndex:
+        """Return an image's digest, media type and platforms. Without them, clients send the tag.
+
+        Args:
+            cluster: Provides the manifests that other nodes have.
+            architectures: The CPU architectures whose manifests to cache for the nodes, which would
+                otherwise all request them at once.
+        """
+        async with self.session(reference, auth, cluster, has_alternative=True) as session:
+            image = await session.resolve()
+            async with self._lookups.setdefault(image, asyncio.Lock()):
+                content = await session.manifest(image.digest)
+                found = read_manifest_or_index_untrusted(content)
+                if not found.is_index:
+                    only = await _read_configuration(session, content)
+                    return replace(found, platforms=(Platform(only.os, only.architecture),))
+                for architecture in architectures:
+                    with suppress(ImageError):  # a node that needs the manifest reports that
+                        await session.platform_manifest(architecture)
+                return found
+
+    async def configuration(
+        self, reference: Reference, auth: str = "", cluster: ClusterManifests = no_cluster
+    ) -> ImageDescription:
+        """Return an image's configuration. Of an index, that is the one for this platform."""
+        async with self.session(reference, auth, cluster) as session:
+            async with self._lookups.setdefault(await session.resolve(), asyncio.Lock()):
+                _, manifest = await session.platform_manifest(ARCHITECTURE)
+            return await _read_configuration(session, manifest)
 
     async def push(
-        self, directory: Path, reference: Reference, auth: str, on_layer: Callable[[str], object]
+        self,
+        blobs: Staging,
+        content: bytes,
+        reference: Reference,
+        auth: str,
+        on_layer: Callable[[str], object],
     ) -> None:
         """Upload an image without changing its manifest.
 
         Args:
-            directory: The image, in skopeo's `dir:` format.
+            blobs: Has its layers and its configuration.
+            content: Its manifest.
             reference: The tag to create in the registry.
-            auth: X-Registry-Auth header value.
             on_layer: Called with the digest of each layer when its upload starts.
-
-        Raises:
-            ImageError: If access is denied or the upload fails.
         """
-        options = ["--preserve-digests", f"--retry-times={RETRIES}"]
-        options += ["--dest-tls-verify=false"] if reference.is_local else []
-        arguments = [*options, "dir:/in", f"docker://{reference}"]
-        names = await in_thread(os.listdir, directory)
-        access = Access({it: str(directory / it) for it in names}, has_network=True)
-        call = SkopeoCall("copy", arguments, _authfile(reference.domain, auth), access=access)
-        try:
-            async with asyncio.timeout(PUSH_TIMEOUT_S):
-                outcome = await self._run(call, _layer_reader(on_layer))
-        except TimeoutError:
-            raise ImageError(f"failed to push {reference.familiar()}: timed out") from None
-        if outcome.code != 0:
-            raise explain_push(outcome.error, reference)
+        manifest = read_manifest_untrusted(content)
+        files = {it: str(blobs.path(it)) for it in (*manifest.layers, manifest.config)}
+        login = _credentials(reference.domain, auth)
+        target = Target(reference, login, Purpose.PUSH, RESPONSE_S, RESPONSE_S, files)
+        call = Push(read_manifest_or_index_untrusted(content).media_type, content)
+
+        def on_upload(blob: str) -> None:
+            if blob in manifest.layers:
+                on_layer(blob)
+
+        async with self._connect(target) as client:
+            await Session(client, target, self.manifests, no_cluster).push(call, on_upload)
 
     async def login(self, domain: str, credentials: Credentials) -> None:
-        """Verify a username and password with a registry, without storing them.
-
-        Raises:
-            LoginRequiredError: If the registry rejects the credentials.
-            ImageError: If the registry is unreachable.
-        """
-        # skopeo saves accepted credentials to a file, which is in the sandbox's memory.
-        options = [f"--username={credentials.username}", "--password-stdin"]
-        options += ["--tls-verify=false"] if Reference(domain, "").is_local else []
-        call = SkopeoCall("login", [*options, domain], input=credentials.password.encode())
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                outcome = await self._run(call, _ignore)
-        except TimeoutError:
-            raise ImageError(f"failed to log in to registry {domain}: timed out") from None
-        if outcome.code != 0:
-            raise explain_login(outcome.error, domain)
-
-    async def decompress(self, layout: Mapping[str, str], target: Path) -> None:
-        """Decompress the layers of a stored image.
-
-        Args:
-            layout: The paths of the files of an OCI layout with one image, by name.
-            target: Directory for the untrusted output: one file per layer, named after its digest.
-
-        Raises:
-            ImageError: If a layer cannot be decompressed.
-            OSError: If the disk is full.
-        """
-        arguments = ["--dest-decompress", "oci:/in", "dir:/out"]
-        call = SkopeoCall("copy", arguments, access=Access(layout, str(target)))
-        await self._perform(call, Reference("", ""), _ignore)
-
-    async def _inspect(self, reference: Reference, auth: str, *options: str) -> bytes:
-        options += ("--tls-verify=false",) if reference.is_local else ()
-        arguments = [*options, f"docker://{reference.pinned}"]
-        call = SkopeoCall("inspect", arguments, _authfile(reference.domain, auth))
-        content = await self._query(call, reference)
-        if len(content) > MANIFEST_BYTES_MAX:
-            raise ImageError(f"the manifest of {reference.familiar()} is too large")
-        return content
-
-    async def _query(self, call: SkopeoCall, reference: Reference) -> bytes:
-        try:
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                return await self._perform(call, reference, _ignore)
-        except TimeoutError:
-            raise ImageError(f"request to registry {reference.domain} timed out") from None
-
-    async def _perform(self, call: SkopeoCall, reference: Reference, on_line: OnLine) -> bytes:
-        outcome = await self._run(call, on_line)
-        if outcome.code != 0:
-            if call.access.output:
-                check_disk_full(outcome.error)
-            error = explain(outcome.error, reference)
-            if cause := outcome.omitted_certificates:
-                raise type(error)(f"{error} (certificates in certs.d were skipped: {cause})")
-            raise error
-        return outcome.output
+        """Verify credentials without storing them. A rejection raises `LoginRequiredError`."""
+        target = Target(Reference(domain, ""), credentials, Purpose.LOGIN, RESPONSE_S, RESPONSE_S)
+        async with self._connect(target) as client:
+            await Session(client, target, self.manifests, no_cluster).call(Login())
 
 
-def _layer_reader(on_layer: Callable[[str], object]) -> OnLine:
-    """Return a function that finds the start of each layer's transfer in skopeo's output."""
-
-    def read(line: str) -> None:
-        if copying := _COPYING.match(line):
-            on_layer(copying[1])
-
-    return read
+async def _read_configuration(session: Session, manifest: bytes) -> ImageDescription:
+    digest = read_manifest_untrusted(manifest).config
+    return read_description_untrusted(await session.configuration(digest))
 
 
-def _ignore(_line: str) -> None:
-    pass
-
-
-def _authfile(domain: str, auth: str) -> bytes:
-    """Return the contents of skopeo's auth file. Credentials for another registry are omitted."""
-    credentials = read_auth_untrusted(auth)
-    if not (credentials.username or credentials.identitytoken):
-        return b"{}"
-    if registry_domain(credentials.serveraddress or domain) != registry_domain(domain):
-        return b"{}"
-    pair = f"{credentials.username}:{credentials.password}".encode()
-    entry = {"auth": base64.b64encode(pair).decode()}
-    if credentials.identitytoken:
-        entry["identitytoken"] = credentials.identitytoken
-    return msgspec.json.encode({"auths": {domain: entry}})
+def _credentials(domain: str, auth: str) -> Credentials:
+    """Return the credentials in a header, unless they belong to another registry."""
+    found = read_auth_untrusted(auth)
+    is_own = registry_domain(found.serveraddress or domain) == registry_domain(domain)
+    return found if is_own else Credentials()

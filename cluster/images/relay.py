@@ -1,83 +1,60 @@
-"""Runs skopeo on behalf of daemons that cannot reach registries, as in a local cluster.
+"""Runs the registry client for daemons that cannot reach registries, as in a local cluster.
 
 `serve` runs in a network namespace with access to the registries, and listens on a Unix socket.
-`Relay` is the daemon's client. Both must see the same file system. Each connection carries one
-call, and disconnecting cancels it.
+`connect` is the daemon's side. Both must see the same file system. Each connection begins with a
+`Target`, and then carries the messages of one client. Disconnecting ends that client.
 """
 
 import asyncio
-import contextlib
 import socket
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
-import msgspec
-
+from cluster.aio.task_group import ungrouped
 from cluster.formats.images.image import ImageError
-from cluster.images import skopeo
-from cluster.images.skopeo import OUTPUT_BYTES_MAX, VERBS, OnLine, SkopeoCall, SkopeoResult
+from cluster.images.distribution import channel
+from cluster.images.distribution.channel import BUFFER_BYTES, Channel, StreamChannel
+from cluster.images.distribution.framing import encode, receive_untrusted
+from cluster.images.distribution.messages import Call, Cause, Failure, Target
 
-CALL_TIMEOUT_S = 10.0
-"""Time that a client has to send its request after connecting."""
-_LENGTH_BYTES = 4
-_MESSAGE_BYTES_MAX = 2 * OUTPUT_BYTES_MAX
-
-
-class _RelayResponse(msgspec.Struct, omit_defaults=True):
-    """A response message: a line of output, the final result, or an error."""
-
-    line: str = ""
-    outcome: SkopeoResult | None = None
-    failure: str = ""
+TARGET_TIMEOUT_S = 10.0
+"""Time that a daemon has to send its target after connecting."""
 
 
-class Relay:
-    """A `skopeo.Runner` that forwards each call to a relay server over a Unix socket."""
-
-    def __init__(self, path: Path) -> None:
-        """Use the relay server that listens on the socket `path`."""
-        self._path = path
-
-    async def __call__(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        """Run skopeo through the relay server and return its result.
-
-        Args:
-            call: The skopeo command.
-            on_line: Called with each line of standard output.
-
-        Raises:
-            ImageError: If the relay is unreachable or cannot run skopeo.
-        """
-        try:
-            reader, writer = await asyncio.open_unix_connection(self._path)
-        except OSError as error:
-            raise ImageError(
-                f"failed to connect to the registry relay at {self._path}: {error.strerror}"
-            ) from None
-        try:
-            _send(writer, call)
-            while True:
-                answer = await _receive(reader, _RelayResponse)
-                if answer.failure:
-                    raise ImageError(answer.failure)
-                if answer.outcome is not None:
-                    return answer.outcome
-                on_line(answer.line)
-        except EOFError, OSError:
-            raise ImageError(f"the registry relay at {self._path} closed the connection") from None
-        finally:
-            writer.close()
+@asynccontextmanager
+async def connect(path: Path, target: Target) -> AsyncGenerator[Channel]:
+    """Have the relay server on the socket `path` run a client. See `channel.Connect`."""
+    try:
+        reader, writer = await asyncio.open_unix_connection(path, limit=BUFFER_BYTES)
+    except OSError as error:
+        raise ImageError(
+            f"failed to connect to the registry relay at {path}: {error.strerror}"
+        ) from None
+    with closing(writer):
+        writer.write(encode(target))
+        yield StreamChannel(reader, writer)
 
 
 @asynccontextmanager
 async def serve(path: Path) -> AsyncGenerator[None]:
     """Run a relay server on the Unix socket `path` (mode 0600) until the context exits."""
-    server = await asyncio.start_unix_server(_handle_connection, sock=_listening_socket(path))
+    handlers = set[asyncio.Task[object] | None]()
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        handlers.add(task := asyncio.current_task())
+        try:
+            await _handle_connection(reader, writer)
+        finally:
+            handlers.remove(task)
+
+    server = await asyncio.start_unix_server(handle, sock=_listening_socket(path))
     try:
         yield
     finally:
         server.close()
+        server.abort_clients()
+        await asyncio.gather(*filter(None, handlers), return_exceptions=True)  # and their clients
 
 
 def _listening_socket(path: Path) -> socket.socket:
@@ -89,50 +66,23 @@ def _listening_socket(path: Path) -> socket.socket:
 
 
 async def _handle_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    try:
-        async with asyncio.timeout(CALL_TIMEOUT_S):
-            call = await _receive(reader, SkopeoCall)
-        if call.verb in VERBS:
-            await _run_until_disconnect(call, reader, writer)
-        else:
-            _send(
-                writer,
-                _RelayResponse(failure=f"the registry relay does not support skopeo {call.verb}"),
-            )
-    except EOFError, OSError, TimeoutError, msgspec.MsgspecError:
-        pass  # the client disconnected, timed out or sent an invalid request
-    finally:
-        writer.close()
+    # The daemon has disconnected, timed out or sent an invalid message.
+    with closing(writer), suppress(EOFError, OSError, ValueError):
+        async with asyncio.timeout(TARGET_TIMEOUT_S):
+            target = await receive_untrusted(reader, Target)
+        call = await receive_untrusted(reader, Call)  # an error is the reply to it
+        try:
+            with ungrouped():
+                async with channel.connect(target) as client, asyncio.TaskGroup() as group:
+                    group.create_task(_pass_replies(client, writer))
+                    while True:
+                        client.send(call)
+                        call = await receive_untrusted(reader, Call)
+        except ImageError as error:
+            writer.write(encode(Failure(Cause.OTHER, str(error))))
 
 
-async def _run_until_disconnect(
-    call: SkopeoCall, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> None:
-    async with asyncio.TaskGroup() as group:
-        running = group.create_task(_run(call, writer))
-        disconnected = group.create_task(reader.read(1))
-        await asyncio.wait((running, disconnected), return_when=asyncio.FIRST_COMPLETED)
-        running.cancel()
-        disconnected.cancel()
-
-
-async def _run(call: SkopeoCall, writer: asyncio.StreamWriter) -> None:
-    try:
-        outcome = await skopeo.run(call, lambda line: _send(writer, _RelayResponse(line=line)))
-        _send(writer, _RelayResponse(outcome=outcome))
-    except ImageError as error:
-        _send(writer, _RelayResponse(failure=str(error)))
-    with contextlib.suppress(OSError):
+async def _pass_replies(client: Channel, writer: asyncio.StreamWriter) -> None:
+    while True:
+        writer.write(encode(await client.receive()))
         await writer.drain()
-
-
-def _send(writer: asyncio.StreamWriter, message: msgspec.Struct) -> None:
-    encoded = msgspec.msgpack.encode(message)
-    writer.write(len(encoded).to_bytes(_LENGTH_BYTES, "big") + encoded)
-
-
-async def _receive[T](reader: asyncio.StreamReader, kind: type[T]) -> T:
-    size = int.from_bytes(await reader.readexactly(_LENGTH_BYTES), "big")
-    if size > _MESSAGE_BYTES_MAX:
-        raise EOFError
-    return msgspec.msgpack.decode(await reader.readexactly(size), type=kind)

@@ -14,9 +14,8 @@ import hashlib
 import os
 import re
 import secrets
-import stat
 import threading
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Generator
+from collections.abc import AsyncGenerator, AsyncIterable, Generator
 from pathlib import Path
 from typing import IO
 
@@ -26,7 +25,6 @@ from cluster.formats.images.manifest import is_digest
 from cluster.images.locks import locked, try_locked
 from cluster.images.space import DiskSpace
 from cluster.images.threads import entered, in_thread
-from cluster.linux import syscalls
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 
@@ -160,17 +158,6 @@ class Staging:
                     pending = bytearray()
             await call(writer.write, pending)
 
-    async def adopt(self, digest: str, directory: Path, name: str, size_bytes_max: int) -> None:
-        """Stage a copy of the blob `name` from a sandbox's output, unless it is staged already.
-
-        Raises:
-            ImageError: If it is not a regular file, is too large or does not match `digest`.
-            OSError: If it is missing or a symbolic link.
-        """
-        if not await in_thread(self.path(digest).exists):
-            async with entered(open_output, directory, name) as file:
-                await self.receive(digest, _chunks(file), size_bytes_max)
-
     def publish(self, digest: str) -> None:
         """Link a staged blob into the store, unless it is there. Hold the store's lock.
 
@@ -254,29 +241,3 @@ class StagingArea:
                 pass  # it is changing, or already gone
             except NotADirectoryError, IsADirectoryError:  # it or its lock is damaged
                 remove_tree(directory, ignore_errors=True)
-
-
-def open_output(directory: Path, name: str, access: int = os.O_RDONLY) -> IO[bytes]:
-    """Open a file in the output directory of a sandbox, which no link can lead out of.
-
-    Raises:
-        ImageError: If it is not a regular file.
-        OSError: If it is missing or a symbolic link.
-    """
-    flags = access | os.O_NONBLOCK | os.O_NOFOLLOW
-    descriptor = syscalls.open_in_root(str(directory), name, flags)
-    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-        os.close(descriptor)
-        raise ImageError(f"invalid output of skopeo: {name} is not a regular file")
-    return os.fdopen(descriptor, "rb")
-
-
-def read_output_file(directory: Path, name: str, size_bytes_max: int) -> bytes:
-    """Return the first bytes of a file in the output directory of a sandbox. See `open_output`."""
-    with open_output(directory, name) as file:
-        return file.read(size_bytes_max)
-
-
-async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
-    while chunk := await in_thread(file.read, _WRITE_BYTES):
-        yield chunk

@@ -23,7 +23,7 @@ import contextlib
 import hashlib
 import logging
 import os
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -47,7 +47,6 @@ from cluster.formats.images.manifest import (
     Manifest,
     ManifestOrIndex,
     chains,
-    layout_index,
     read_description_untrusted,
     read_manifest_or_index_untrusted,
     read_manifest_untrusted,
@@ -61,7 +60,7 @@ from cluster.formats.images.reference import (
 )
 from cluster.images.catalog import Catalog, Entry
 from cluster.images.disk import StoreDisk
-from cluster.images.download import Download, supervise
+from cluster.images.download import Download
 from cluster.images.drafts import Drafts, drafting
 from cluster.images.inventory import Layer, StoredImage, find
 from cluster.images.layers import Layers, LayerSource
@@ -69,11 +68,12 @@ from cluster.images.leases import CopyLeases, ImageLeases
 from cluster.images.locks import locked
 from cluster.images.registry import Registry
 from cluster.images.removal import removal_advice
+from cluster.images.session import ClusterManifests, no_cluster
 from cluster.images.space import DiskSpace
-from cluster.images.staging import StagingArea, read_output_file
+from cluster.images.staging import StagingArea
 from cluster.images.threads import in_thread
 from cluster.linux import syscalls
-from cluster.linux.file_tree import measure_tree, remove_tree
+from cluster.linux.file_tree import remove_tree
 from cluster.model.errors import InvalidArgumentError, NotFoundError
 from cluster.model.service import Platform
 
@@ -218,16 +218,12 @@ class ImageStore:
         return await in_thread(self.image, entry)
 
     async def _unpack_again(self, entry: Entry, on_progress: OnProgress) -> None:
-        layout = self.directory / "pulls" / _key(entry.reference)
         async with (
-            locked(layout.with_suffix(".lock")),
+            locked(self.directory / "pulls" / f"{_key(entry.reference)}.lock"),
             self._pulls,
             locked(self.directory / LOCK, is_shared=True),
         ):
-            try:
-                await self.unpack(entry.manifest, layout, on_progress)
-            finally:
-                await in_thread(remove_tree, layout, ignore_errors=True)
+            await self.unpack(entry.manifest, on_progress)
 
     async def _entry(self, name: str) -> Entry | None:
         """Return the catalog entry for a reference, an image ID or a unique prefix of an ID."""
@@ -306,6 +302,7 @@ class ImageStore:
         on_progress: OnProgress = _ignore,
         *,
         is_restart: bool = False,
+        cluster: ClusterManifests = no_cluster,
     ) -> Image:
         """Return an image that is ready to run, pulling and unpacking it if necessary.
 
@@ -319,6 +316,7 @@ class ImageStore:
             on_progress: Called with the progress of the pull.
             is_restart: Whether to use a stored image without contacting the registry, which may be
                 unresponsive.
+            cluster: Provides the manifests that other nodes have.
 
         Raises:
             ImageError: If the reference is invalid, or the image is not stored and cannot be
@@ -338,10 +336,15 @@ class ImageStore:
             if found is None:
                 raise _damaged(requested)
         elif found is None or not (requested.digest or is_restart):
+            pull = partial(
+                self.pull,
+                requested,
+                on_progress=on_progress,
+                is_stored=bool(found),
+                cluster=cluster,
+            )
             try:
-                found = await self._pull_for_task(
-                    requested, auth, on_progress, is_stored=found is not None
-                )
+                found = await _with_stored_login(pull, auth)
             except ImageError as error:
                 found = await in_thread(self.find, str(requested))  # the pull may have evicted it
                 if found is None:
@@ -351,22 +354,6 @@ class ImageStore:
                 )
         await in_thread(self.catalog.touch, requested)
         return found
-
-    async def _pull_for_task(
-        self, name: Reference, auth: str, on_progress: OnProgress, *, is_stored: bool
-    ) -> Image:
-        """Pull with a stored login. Registries reject an expired one even for a public image."""
-        try:
-            return await self.pull(name, auth, on_progress, is_stored=is_stored)
-        except (LoginRequiredError, AccessDeniedError) as denial:
-            if not auth:
-                raise
-            try:
-                return await self.pull(name, "", on_progress, is_stored=is_stored)
-            except DiskFullError:
-                raise
-            except ImageError:
-                raise denial from None
 
     async def hold(self, task: str, image: Image, record: Path) -> None:
         """Protect an image from removal while a task needs it.
@@ -391,6 +378,7 @@ class ImageStore:
         on_progress: OnProgress = _ignore,
         *,
         is_stored: bool = False,
+        cluster: ClusterManifests = no_cluster,
     ) -> Image:
         """Pull the image that a reference currently resolves to, and record the reference.
 
@@ -399,27 +387,36 @@ class ImageStore:
             auth: Credentials, in the format of Docker's X-Registry-Auth header.
             on_progress: Called with the progress of the pull.
             is_stored: Whether a stored image can stand in, so that a silent registry fails early.
+            cluster: Provides the manifests that other nodes have.
 
         Raises:
             DiskFullError: If the image does not fit, even after an eviction.
             ImageError: If the image cannot be downloaded, unpacked or stored.
         """
         try:
-            return await self._pull(requested, auth, on_progress, is_stored=is_stored)
+            return await self._pull(requested, auth, on_progress, cluster, is_stored=is_stored)
         except OSError as error:
             reason = f"failed to store image {requested.familiar()}: {error}"
             raise ImageError(reason) from error
 
     async def _pull(
-        self, requested: Reference, auth: str, on_progress: OnProgress, *, is_stored: bool
+        self,
+        requested: Reference,
+        auth: str,
+        on_progress: OnProgress,
+        cluster: ClusterManifests,
+        *,
+        is_stored: bool,
     ) -> Image:
         loaded = await in_thread(self.local, requested)
-        limit = self.registry.unless_silent if is_stored else contextlib.nullcontext
-        async with limit(requested.domain):
-            digest = requested.digest or await self.registry.digest(requested, auth)
+        digest = requested.digest or await self.registry.digest(
+            requested, auth, has_alternative=is_stored
+        )
         pinned = replace(requested, tag="", digest=digest)
         async with self._queues.setdefault(_key(pinned), asyncio.Lock()):
-            entry = await self.space.retrying(partial(self._obtain, pinned, auth, on_progress))
+            entry = await self.space.retrying(
+                partial(self._obtain, pinned, auth, on_progress, cluster)
+            )
         if requested.tag:
             entry = await self._tag_pulled(requested, entry, loaded)
         found = await in_thread(self.image, entry)
@@ -446,7 +443,9 @@ class ImageStore:
             await self.change_names(add)
         return entry
 
-    async def _obtain(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
+    async def _obtain(
+        self, pinned: Reference, auth: str, on_progress: OnProgress, cluster: ClusterManifests
+    ) -> Entry:
         """Return the entry of a reference by digest, and pull its image unless it is stored."""
         await in_thread(self.create_directories)
         async with locked(self.directory / "pulls" / f"{_key(pinned)}.lock"):
@@ -454,18 +453,21 @@ class ImageStore:
             if entry is not None and await in_thread(self.image, entry) is not None:
                 return entry
             async with self._pulls:
-                return await self._pull_pinned(pinned, auth, on_progress)
+                return await self._pull_pinned(pinned, auth, on_progress, cluster)
 
-    async def _pull_pinned(self, pinned: Reference, auth: str, on_progress: OnProgress) -> Entry:
+    async def _pull_pinned(
+        self, pinned: Reference, auth: str, on_progress: OnProgress, cluster: ClusterManifests
+    ) -> Entry:
         layout = self.directory / "pulls" / _key(pinned)
         for attempt in range(1, ATTEMPTS + 1):
             await in_thread(remove_tree, layout, ignore_errors=True)
             try:
                 async with drafting(self.layers, self.drafts, on_progress) as drafts:
                     download = await in_thread(self._download, layout, pinned.domain, drafts)
-                    manifest = await download.run(self.registry, pinned, auth, on_progress)
+                    async with self.registry.session(pinned, auth, cluster) as session:
+                        manifest = await download.run(session, on_progress)
                     async with locked(self.directory / LOCK, is_shared=True):
-                        config = await self._unpack(manifest, layout, drafts, on_progress)
+                        config = await self._unpack(manifest, drafts, on_progress)
                         # The blobs must be on disk before the reference.
                         await in_thread(syscalls.sync_file_system, str(self.directory))
                         entry = Entry(str(pinned), pinned.digest, manifest, config)
@@ -481,7 +483,7 @@ class ImageStore:
     def _download(self, layout: Path, domain: str, drafts: Drafts) -> Download:
         """Prepare a download that reuses stored blobs, unless only other registries' images do.
 
-        Knowing a digest is enough to use a stored blob, so those must not be revealed.
+        A registry could otherwise get such a blob into its image by listing the digest.
         """
         blobs = self.directory / "blobs" / "sha256"
         own, foreign = set[str](), set[str]()
@@ -494,33 +496,29 @@ class ImageStore:
         stored = {f"sha256:{it.name}" for it in blobs.iterdir()}
         return Download(layout, blobs, stored - (foreign - own), drafts.start)
 
-    async def unpack(self, digest: str, layout: Path, on_progress: OnProgress) -> str:
+    async def unpack(self, digest: str, on_progress: OnProgress) -> str:
         """Verify and unpack the layers of a manifest, and return its configuration's digest.
 
-        The caller holds `LOCK`, and deletes the scratch directory `layout` afterward.
+        The caller holds `LOCK`.
 
         Raises:
             ImageError: If the image is invalid.
             FileNotFoundError: If a blob was collected, or was corrupt and has been deleted.
         """
         async with drafting(self.layers, self.drafts, on_progress) as drafts:
-            return await self._unpack(digest, layout, drafts, on_progress)
+            return await self._unpack(digest, drafts, on_progress)
 
-    async def _unpack(
-        self, digest: str, layout: Path, drafts: Drafts, on_progress: OnProgress
-    ) -> str:
+    async def _unpack(self, digest: str, drafts: Drafts, on_progress: OnProgress) -> str:
         manifest = await in_thread(self.manifest, digest)
         try:
-            return await self._add_layers(digest, manifest, layout, drafts, on_progress)
+            return await self._add_layers(manifest, drafts, on_progress)
         except ImageError as error:
             # A stored blob is never downloaded again, so a corrupt one would fail every pull.
             if await in_thread(sum, map(self.remove_if_corrupt, manifest.layers)):
                 raise FileNotFoundError("a stored blob was corrupt") from error
             raise
 
-    async def _add_layers(
-        self, digest: str, manifest: Manifest, layout: Path, drafts: Drafts, on_progress: OnProgress
-    ) -> str:
+    async def _add_layers(self, manifest: Manifest, drafts: Drafts, on_progress: OnProgress) -> str:
         diff_ids = read_description_untrusted(
             await in_thread(self.read_blob, manifest.config)
         ).diff_ids
@@ -533,8 +531,6 @@ class ImageStore:
             lambda: list(map(self.layers.is_verified, names, manifest.layers, strict=False))
         )
         archives = list(map(self.blob, manifest.layers))
-        if manifest.has_zstd and not all(is_verified):
-            archives = await self._decompress(digest, diff_ids, layout)
         listed = zip(names, manifest.layers, archives, strict=True)
         unpacked = await in_thread(lambda: set(filter(self.layers.has, names)))
         missing = {blob: archive for name, blob, archive in listed if name not in unpacked}
@@ -547,27 +543,6 @@ class ImageStore:
                 await self.layers.add(names[number], names[:number][::-1], source)
             on_progress(Progress("Pull complete", blob))
         return manifest.config
-
-    async def _decompress(self, digest: str, diff_ids: Sequence[str], layout: Path) -> list[Path]:
-        """Decompress the layers of a manifest below `layout`, and return them, lowest first."""
-        plain = layout / "plain"
-        index = layout / "index.json"
-        manifest = await in_thread(self.manifest, digest)
-        await in_thread(remove_tree, plain)
-        await in_thread(plain.mkdir, parents=True)
-        size_bytes = (await in_thread(self.blob(digest).stat)).st_size
-        await in_thread(index.write_bytes, layout_index(digest, size_bytes))
-        blobs = map(self.blob, (digest, manifest.config, *manifest.layers))
-        inputs = {str(it.relative_to(self.directory)): str(it) for it in blobs}
-        copy = self.registry.decompress({index.name: str(index), **inputs}, plain)
-        await supervise(self.directory, copy, lambda: measure_tree(plain).size_bytes, _ignore)
-        layers = [plain / it.removeprefix("sha256:") for it in diff_ids]
-        for layer in layers:  # the sandbox has ended, and the unpacker verifies their content
-            try:
-                await in_thread(read_output_file, plain, layer.name, 0)
-            except FileNotFoundError:
-                raise ImageError(f"invalid diff ID sha256:{layer.name}: no layer has it") from None
-        return layers
 
     def blobs_of(self, entry: Entry, *, with_layers: bool) -> set[str]:
         """Return the digests of an image's manifest and configuration, and optionally its layers.
@@ -617,6 +592,21 @@ class ImageStore:
                 path.unlink(missing_ok=True)
                 return True
         return False
+
+
+async def _with_stored_login(pull: Callable[[str], Awaitable[Image]], auth: str) -> Image:
+    """Pull with a stored login. Registries reject an expired one even for a public image."""
+    try:
+        return await pull(auth)
+    except (LoginRequiredError, AccessDeniedError) as denial:
+        if not auth:
+            raise
+        try:
+            return await pull("")
+        except DiskFullError:
+            raise
+        except ImageError:
+            raise denial from None
 
 
 def _damaged(reference: Reference) -> ImageError:

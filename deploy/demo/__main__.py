@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from deploy.demo.local_cluster import run
 from deploy.demo.registry.images import missing_requirement
 from deploy.demo.registry.server import running_registry, write_registries_conf

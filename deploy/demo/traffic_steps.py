@@ -112,7 +112,7 @@ class TrafficSteps:
     def stack(self) -> None:
         """Deploy a Compose file with an image, a volume, a secret and a health check."""
         heading("Deploy a Compose file")
-        if absent := [it for it in ("crun", "skopeo", "busybox") if not shutil.which(it)]:
+        if absent := [it for it in ("crun", "busybox") if not shutil.which(it)]:
             report(f"skipped the stack with container images: {', '.join(absent)} not installed")
             return
         message = f"hello from a secret of {socket.gethostname()}\n"

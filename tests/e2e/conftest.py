@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 
 from cluster.formats.local_cluster import Layout
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import local_cluster, short_directory

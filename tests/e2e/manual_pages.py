@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from cluster.formats.local_cluster import load
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from cluster.local.lifecycle import stop
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e.lab import short_directory

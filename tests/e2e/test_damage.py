@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cluster.formats.local_cluster import Layout
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from cluster.model.cluster import REPLACEMENT_DELAY_S
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e.docker_cli import Docker

@@ -170,9 +170,7 @@ LAZY_IMPORTS = Prerequisite(
 )
 HAPROXY = Prerequisite("HAProxy", INSTALL, find_haproxy)
 DOCKER = program("docker")
-IMAGES = Prerequisite(
-    "images", depends_on=(program("skopeo"), program("busybox"), NAMESPACES, OTHER_USERS)
-)
+IMAGES = Prerequisite("images", depends_on=(program("busybox"), NAMESPACES, OTHER_USERS))
 """The test process itself can pull and unpack images from `deploy.demo.registry`."""
 CONTAINERS = Prerequisite(
     "containers", depends_on=(program("crun"), program("tini-static"), NAMESPACES)
@@ -182,6 +180,6 @@ CLUSTER_CONTAINERS = Prerequisite(
     "subordinate user IDs",
     "install uidmap, and add a range for this user to /etc/subuid and /etc/subgid",
     lambda: OTHER_USERS.is_met or succeeds("unshare -Ur --map-auto true")(),
-    (LOCAL_CLUSTER, *map(program, ("crun", "tini-static", "skopeo", "busybox"))),
+    (LOCAL_CLUSTER, *map(program, ("crun", "tini-static", "busybox"))),
 )
 """The nodes of a local cluster can pull images from `deploy.demo.registry` and run them."""

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from aiohttp import web_app
 
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from cluster.images.eviction import evict_unused
-from cluster.images.skopeo import REGISTRIES_CONF
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import Registry, running_registry, write_registries_conf
 from tests.support.prerequisites import NAMESPACES, require

@@ -17,7 +17,7 @@ _IMAGE = f"{REGISTRY[0]}:{REGISTRY[1]}/probe:1"
 _LIKE_SWARM = {"swarm": "", "hivewire": "--no-encrypt"}
 """Options of the daemon, so that only the networks that ask for it are encrypted."""
 _NEVER_READ = r"\.py$|/ctr$|perl|gconv|systemd|tzdata|pygments|kernel/(fs|drivers/(?!net))"
-_OF_OTHER_SYSTEM = {"swarm": "python3|hivewire|skopeo", "hivewire": "dockerd|containerd"}
+_OF_OTHER_SYSTEM = {"swarm": "python3|hivewire", "hivewire": "dockerd|containerd"}
 
 
 class Cluster:

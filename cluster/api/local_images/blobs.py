@@ -4,13 +4,16 @@
 
 Invariant: a blob is served only as part of an image that contains it. The manager checks that the
 image is assigned to the node (`cluster.dispatch.handlers`), and the node verifies the content.
-Spares of private images are served only for a service that has the grant.
+Spares of private images are served only for a service that has the grant. The manifests of an image
+are also served if the node has only looked it up.
 """
 
 import asyncio
+import io
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from typing import BinaryIO
 
 import msgspec
@@ -22,9 +25,10 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written, while_connected
-from cluster.control.image_copies import is_granted
+from cluster.control.image_copies import is_granted, sources
 from cluster.dispatch.connections import IMAGE_CONNECTIONS_MAX, NODE_DIAL_BACKS_MAX
 from cluster.images.peers.holdings import complete_images, open_blob
+from cluster.images.peers.pace import Download
 from cluster.images.spares import SpareStore
 from cluster.images.threads import start_in_thread
 from cluster.model.errors import (
@@ -35,6 +39,7 @@ from cluster.model.errors import (
     UnavailableError,
 )
 from cluster.model.ids import NodeId
+from cluster.state.snapshot import Snapshot
 
 BLOB_PATH = "/hivewire/image-copies/{image}/blobs/{blob}"
 CHECK_PATH = "/hivewire/image-copies/check"
@@ -157,10 +162,35 @@ class BlobRelay:
             yield chunks
 
 
+@dataclass(frozen=True, slots=True)
+class AllNodes:
+    """The `Peers` of a manager. Unlike a task's downloads, its own need no assignment."""
+
+    blobs: BlobRelay
+    snapshot: Callable[[], Snapshot]
+    manager: NodeId
+
+    async def image_sources(self, image: str) -> Sequence[NodeId]:
+        """See `Peers.image_sources`."""
+        return [self.manager, *sources(self.snapshot(), self.manager, image)]
+
+    async def is_image_granted(self, image: str) -> bool:  # noqa: ARG002
+        """See `Peers.is_image_granted`."""
+        return True
+
+    def read_blob(self, source: NodeId, image: str, blob: str) -> Download:
+        """See `Peers.read_blob`."""
+        return self.blobs.read_blob(source, image, blob, with_spares=True)
+
+
 @asynccontextmanager
 async def _read_stored(
     backend: StoreLocalAndRemote, image: str, blob: str, *, with_spares: bool
 ) -> AsyncGenerator[AsyncIterator[bytes]]:
+    if (cached := backend.images.registry.manifests.find(image, blob)) is not None:
+        yield _chunks(io.BytesIO(cached))
+        return
+
     def open_file() -> BinaryIO:
         if with_spares:
             with suppress(NotFoundError):

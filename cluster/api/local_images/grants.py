@@ -10,7 +10,7 @@ Source: `docs/decisions/0085-private-images-outlive-their-login.md`.
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from cluster.formats.images.image import ImageError
+from cluster.formats.images.image import ImageError, RateLimitedError
 from cluster.formats.images.reference import Reference, parse_reference
 from cluster.images.registry import Registry
 from cluster.model.container import is_container_image
@@ -130,10 +130,10 @@ def unpinned_warnings(spec: ServiceSpec, current: ServiceSpec | None) -> Iterato
 async def _is_private(registry: Registry, name: Reference, auth: str) -> bool:
     """Return whether an image needs the login, or raise ImageError if even that does not get it."""
     try:
-        async with registry.unless_silent(name.domain):
-            await registry.inspect(name)
+        await registry.digest(name, has_alternative=True)
+    except RateLimitedError:  # a login has a higher limit, also for a public image
+        raise
     except ImageError:
-        async with registry.unless_silent(name.domain):
-            await registry.inspect(name, auth)
+        await registry.digest(name, auth, has_alternative=True)
         return True
     return False

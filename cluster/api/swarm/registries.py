@@ -5,14 +5,16 @@ Docker's clients use `/distribution` to pin images: `service create nginx` becom
 """
 
 from collections.abc import Iterable
+from functools import partial
 
 from aiohttp import web
 
-from cluster.api.backend.interfaces import StoreAndLocal
+from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.http.access import is_read_only
 from cluster.api.http.errors import UnauthorizedError
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import RouteTable
+from cluster.api.local_images.blobs import AllNodes, BlobRelay
 from cluster.api.local_images.pinning import check_reserved, find_local
 from cluster.api.local_images.tags import read_local_names
 from cluster.formats.engine_api.container_spec import read_image
@@ -28,11 +30,14 @@ from cluster.formats.images.image import (
 from cluster.formats.images.manifest import ManifestOrIndex
 from cluster.formats.images.reference import (
     Reference,
+    is_same_registry,
     is_same_tag,
     parse_reference,
     registry_domain,
 )
-from cluster.images.registry import Credentials, read_auth_untrusted
+from cluster.images.distribution.messages import Credentials
+from cluster.images.peers.manifests import find_manifest
+from cluster.images.registry import read_auth_untrusted
 from cluster.model.container import is_container_image
 from cluster.model.errors import (
     ClusterError,
@@ -42,6 +47,7 @@ from cluster.model.errors import (
     UnavailableError,
     UnimplementedError,
 )
+from cluster.model.node import go_architecture
 from cluster.model.problems import REMEDIES
 from cluster.model.service import Platform
 from cluster.model.task import Reason
@@ -53,7 +59,7 @@ routes = RouteTable()
 
 
 @routes.get("/distribution/{name:.+}/json")
-async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Response:
+async def distribution(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Handle `GET /distribution/{name}/json`: return an image's current digest and platforms.
 
     If the registry denies a request without credentials, those of the service in the query
@@ -88,19 +94,37 @@ async def distribution(backend: StoreAndLocal, request: web.Request) -> web.Resp
 
 
 async def _describe(
-    backend: StoreAndLocal, request: web.Request, name: Reference
+    backend: StoreLocalAndRemote, request: web.Request, name: Reference
 ) -> ManifestOrIndex:
-    registry = backend.images.registry
+    nodes = backend.snapshot().nodes.values()
+    describe = partial(
+        backend.images.registry.describe,
+        name,
+        cluster=partial(_find_deployed, backend),
+        architectures=sorted({go_architecture(it.description.architecture) for it in nodes}),
+    )
     auth = registry_auth(request)
     try:
-        async with registry.unless_silent(name.domain):  # clients then send the tag
-            return await registry.describe(name, auth)
+        return await describe(auth)
     except LoginRequiredError, AccessDeniedError:
         stored = "" if auth else _stored_login(backend.snapshot(), request, name)
         if not stored:
             raise
-    async with registry.unless_silent(name.domain):
-        return await registry.describe(name, stored)
+    return await describe(stored)
+
+
+async def _find_deployed(
+    backend: StoreLocalAndRemote, image: Reference, digest: str
+) -> bytes | None:
+    """Ask the nodes for a document of an image, if a service has it from the same registry."""
+    services = backend.snapshot().services.values()
+    specs = (it for service in services for it in (service.spec, service.previous_spec))
+    used = (it.task.image for it in specs if it and it.task.image.endswith(image.digest))
+    own = backend.membership().node
+    if own is None or not any(is_same_registry(it, str(image)) for it in used):
+        return None
+    peers = AllNodes(BlobRelay(backend), backend.snapshot, own)
+    return await find_manifest(peers, image, digest)
 
 
 def _stored_login(snapshot: Snapshot, request: web.Request, name: Reference) -> str:
@@ -113,7 +137,7 @@ def _stored_login(snapshot: Snapshot, request: web.Request, name: Reference) -> 
 
 
 @routes.get("/distribution/{name:.+}/volumes")
-async def declared_volumes(backend: StoreAndLocal, request: web.Request) -> web.Response:
+async def declared_volumes(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """List the `VOLUME` paths of an image in a registry, without pulling it.
 
     Raises:
@@ -124,7 +148,8 @@ async def declared_volumes(backend: StoreAndLocal, request: web.Request) -> web.
     if await find_local(backend, reference):
         raise NotFoundError(f"image {reference.familiar()} is in no registry")
     try:
-        image = await registry.configuration(reference, registry_auth(request))
+        cluster = partial(_find_deployed, backend)
+        image = await registry.configuration(reference, registry_auth(request), cluster)
     except ImageError as failure:
         raise api_error_for(failure) from failure
     return json_response({"Volumes": image.config.volumes})
@@ -177,8 +202,7 @@ def registry_auth(request: web.Request) -> str:
         InvalidArgumentError: If the header is malformed.
     """
     header = request.headers.get(_AUTH_HEADER, "")
-    credentials = read_auth_untrusted(header)
-    return header if credentials.username or credentials.identitytoken else ""
+    return header if read_auth_untrusted(header) else ""
 
 
 def api_error_for(failure: ImageError) -> ClusterError:

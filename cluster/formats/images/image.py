@@ -30,6 +30,14 @@ class AccessDeniedError(ImageNotFoundError):
     """The registry denies this user access to the image."""
 
 
+class RateLimitedError(ImageError):
+    """The registry limits this address or user for longer than a retry can wait."""
+
+
+class SilentRegistryError(ImageError):
+    """The registry does not respond."""
+
+
 @dataclass(frozen=True, slots=True)
 class Progress:
     """A progress event of an image pull."""

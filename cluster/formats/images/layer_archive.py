@@ -3,13 +3,13 @@
 Source: OCI image-spec 1.0, "Layer DiffID": the digest of the whole uncompressed archive.
 """
 
-import gzip
 import hashlib
 import io
 import tarfile
 from collections.abc import Iterator
 from typing import IO, cast
 
+from cluster.formats.images.compression import decompressed
 from cluster.linux.tar_header import StrictHeader
 
 LAYER_BYTES_MAX = 256 * 1024**3
@@ -23,7 +23,6 @@ DRAFTS_MAX = 4
 _PADDING_BYTES = 3 * tarfile.BLOCKSIZE
 """Zeros to append, because some tools omit the final padding and end-of-archive blocks."""
 _CHUNK_BYTES = 1024 * 1024
-GZIP_MAGIC = b"\x1f\x8b"
 
 
 class LayerArchive(io.RawIOBase):
@@ -31,18 +30,17 @@ class LayerArchive(io.RawIOBase):
 
     The archive can be read only once: call `members` to iterate over its files, or `verify` to
     check only the digest. Both raise ValueError if a size limit is exceeded, or if the uncompressed
-    content does not have the expected digest (the diff ID). Errors from `gzip`, `zlib` and
+    content does not have the expected digest (the diff ID). Errors from the decompressor and
     `tarfile` propagate.
     """
 
     def __init__(self, blob: io.BufferedReader, diff_id: str | None) -> None:
-        """Read `blob`, plain or gzip. This initializes OpenSSL, so do it before `confine`.
+        """Read `blob`, plain or compressed. This initializes OpenSSL, so do it before `confine`.
 
         If `diff_id` is None because it is not known yet, the caller must compare it with `digest`.
         """
         # Not tarfile's r|gz: it stops after the first gzip member, and eStargz has thousands.
-        is_gzip = blob.peek(len(GZIP_MAGIC)).startswith(GZIP_MAGIC)
-        self._stream = gzip.GzipFile(fileobj=blob) if is_gzip else blob
+        self._stream = decompressed(blob)
         self._diff_id = diff_id
         self._hash = hashlib.sha256()
         self._padding = io.BytesIO(bytes(_PADDING_BYTES))

@@ -63,6 +63,14 @@ CHAIN_CHARS = 24
 IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 """Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
+MANIFEST_TYPES = (
+    IMAGE_TYPE,
+    _INDEX_TYPE,
+    "application/vnd.docker.distribution.manifest.v2+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+)
+_BASE_VARIANTS = {"amd64": ("", "v1"), "arm64": ("", "v8"), "arm": ("v7", "", "v6", "v5")}
+"""The variants that every CPU of an architecture runs, best first. `amd64/v3` needs AVX2."""
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _NANOSECONDS = 1e9
 
@@ -84,6 +92,7 @@ class _Manifest(msgspec.Struct):
 class _Platform(msgspec.Struct):
     architecture: _Name = ""
     os: _Name = ""
+    variant: _Name | None = None
 
 
 class _Listed(msgspec.Struct):
@@ -148,8 +157,6 @@ class Manifest:
     """Digest of the image configuration."""
     layers: tuple[str, ...]
     """Digests of the layer blobs, lowest first."""
-    has_zstd: bool
-    """Whether any layer is compressed with zstd, which only skopeo decompresses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,8 +220,7 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
         raise ImageError("invalid image manifest: expected only sha256 digests")
     if any(it.urls for it in (manifest.config, *manifest.layers)):
         raise ImageError("invalid manifest: blobs with external `urls` are not supported")
-    has_zstd = any("zstd" in layer.mediaType for layer in manifest.layers)
-    return Manifest(digests[0], digests[1:], has_zstd)
+    return Manifest(digests[0], digests[1:])
 
 
 @lru_cache(maxsize=8)  # the store reads it again for each task
@@ -270,7 +276,8 @@ def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
 def read_platform_manifests_untrusted(content: bytes, architecture: str) -> list[str] | None:
     """Return the digests that an index lists for Linux on `architecture`, such as `amd64`.
 
-    Returns None if the document is not an index.
+    The best variant comes first, and entries without a platform last. Returns None if the document
+    is not an index.
 
     Raises:
         ImageError: If the document is malformed or too large.
@@ -278,17 +285,15 @@ def read_platform_manifests_untrusted(content: bytes, architecture: str) -> list
     listed = _decode(content, _Index, "manifest").manifests
     if listed is None:
         return None
-    matching = (it.digest for it in listed if it.platform == _Platform(architecture, "linux"))
-    return list(filter(is_digest, matching))[:VARIANTS_MAX]
-
-
-def read_listed_untrusted(content: bytes) -> list[str]:
-    """Return the digests that an index lists, or an empty list for a manifest.
-
-    Raises:
-        ImageError: If the document is malformed or too large.
-    """
-    return [it.digest for it in _decode(content, _Index, "manifest").manifests or ()]
+    base = _BASE_VARIANTS.get(architecture, ("",))
+    ranks: dict[str, int] = {}
+    for entry in (it for it in listed if is_digest(it.digest)):
+        if entry.platform is None:
+            ranks.setdefault(entry.digest, len(base) + 1)
+        elif (entry.platform.os, entry.platform.architecture) == ("linux", architecture):
+            variant = entry.platform.variant or ""
+            ranks.setdefault(entry.digest, base.index(variant) if variant in base else len(base))
+    return sorted(ranks, key=ranks.__getitem__)[:VARIANTS_MAX]
 
 
 def read_blob_sizes_untrusted(content: bytes) -> dict[str, int]:
@@ -300,12 +305,6 @@ def read_blob_sizes_untrusted(content: bytes) -> dict[str, int]:
     read_manifest_untrusted(content)
     manifest = _decode(content, _Manifest, "manifest")
     return {it.digest: it.size for it in (manifest.config, *manifest.layers)}
-
-
-def layout_index(digest: str, size_bytes: int) -> bytes:
-    """Return the `index.json` of an OCI layout that contains one manifest."""
-    listed = {"mediaType": IMAGE_TYPE, "digest": digest, "size": size_bytes}
-    return msgspec.json.encode({"schemaVersion": 2, "manifests": [listed]})
 
 
 def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:

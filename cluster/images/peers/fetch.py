@@ -65,14 +65,14 @@ class PeerFetcher:
     def __init__(self, store: ImageStore, peers: Peers, architecture: str) -> None:
         """Create a fetcher for a host whose CPU has Docker's name `architecture`, such as amd64."""
         self._store = store
-        self._peers = peers
+        self.peers = peers
         self._architecture = architecture
         self._fetches = asyncio.Semaphore(PULLS_MAX)
 
     async def is_granted(self, reference: Reference) -> bool:
         """Return whether a manager confirms that the registry has granted an image before."""
         try:
-            return await self._peers.is_image_granted(reference.digest)
+            return await self.peers.is_image_granted(reference.digest)
         except ClusterError:
             return False
 
@@ -111,7 +111,7 @@ class PeerFetcher:
             if not is_repair and (found := await in_thread(store.find, str(name))):
                 return found  # another task has fetched it
             async with self._fetches, store.staging.temporary() as staging:
-                blobs = _ImageDownload(store, staging, self._peers, name.digest, on_progress)
+                blobs = _ImageDownload(store, staging, self.peers, name.digest, on_progress)
                 manifest = await blobs.stage_image(self._architecture, is_repair=is_repair)
                 is_stored = await in_thread(lambda: store.local(name) and store.find(str(name)))
                 if blobs.has_received or not is_stored:
@@ -166,7 +166,7 @@ class _ImageDownload:
         staged = asyncio.Semaphore(0)
         with ungrouped():
             async with asyncio.TaskGroup() as group:
-                if not manifest.has_zstd and len(diff_ids) == len(manifest.layers):
+                if len(diff_ids) == len(manifest.layers):
                     paths = map(self._staging.path, manifest.layers)
                     layers = list(map(LayerSource, manifest.layers, paths, diff_ids, strict=False))
                     group.create_task(_unpack_early(self._store, layers, staged))

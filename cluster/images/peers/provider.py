@@ -2,7 +2,8 @@
 
 Invariants:
 - A local image is never requested from a registry.
-- Other nodes are tried after `SILENT_S` without progress, while the pull continues.
+- Other nodes are asked for manifests once the registry has granted access to the image.
+- They are tried for the whole image after `SILENT_S` without progress, while the pull continues.
 - Other nodes provide an image only by digest. If its registry denies access, they do so only if it
   has granted that image to the task's service before.
 """
@@ -23,6 +24,7 @@ from cluster.formats.images.image import (
 )
 from cluster.formats.images.reference import Reference, parse_reference
 from cluster.images.peers.fetch import PeerFetcher
+from cluster.images.peers.manifests import find_manifest
 from cluster.images.registry import SILENT_S
 from cluster.images.store import ImageStore
 from cluster.images.threads import in_thread
@@ -105,8 +107,9 @@ class ClusterImages:
             ) from error
 
     async def _pull(self, name: Reference, auth: str, on_progress: OnProgress) -> Image:
+        cluster = partial(find_manifest, self._fetcher.peers)
         try:
-            return await self._store.ensure(str(name), auth, on_progress)
+            return await self._store.ensure(str(name), auth, on_progress, cluster=cluster)
         except (LoginRequiredError, AccessDeniedError) as denial:
             if await self._fetcher.is_granted(name):
                 raise ImageError(str(denial)) from denial  # unlike a denial, this is not final

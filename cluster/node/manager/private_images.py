@@ -6,25 +6,18 @@ first run of a scheduled job, or for a rollback. Workers keep no spares, because
 
 import asyncio
 from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
     Callable,
     Collection,
     Mapping,
-    Sequence,
 )
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 from cluster.aio.fault_barrier import FaultBarrier
 from cluster.aio.task_group import ungrouped
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.local_images.blobs import BlobRelay
-from cluster.control.image_copies import sources
+from cluster.api.local_images.blobs import AllNodes, BlobRelay
 from cluster.formats.images.image import ImageError
 from cluster.formats.images.reference import is_same_registry
-from cluster.images.download import WATCH_S
 from cluster.images.gc import GarbageCollector
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.keeper import FetchLimits, ImageKeeper
@@ -40,6 +33,8 @@ from cluster.state.snapshot import Snapshot
 RECORD_FILE = "worker/private-images.json"
 CHECK_S = 2.0
 """Interval at which the wanted images are read from the cluster state."""
+WATCH_S = 0.05
+"""Interval between checks of the free space during a pull."""
 PULLS_MAX = 1
 """Maximum concurrent pulls of spares, which leaves bandwidth for those of tasks."""
 RETRY_S_MAX = 3600.0
@@ -70,7 +65,7 @@ async def keep_private_images(
     data_root: Path,
 ) -> None:
     """Obtain the `wanted_images`, and protect them from removal until canceled."""
-    spares, peers = SpareStore(backend.images), _AllNodes(blobs, snapshot, manager)
+    spares, peers = SpareStore(backend.images), AllNodes(blobs, snapshot, manager)
     architecture = go_architecture(backend.engine_info().architecture)
     images = ClusterImages(spares, PeerFetcher(spares, peers, architecture))
     record = data_root / RECORD_FILE
@@ -123,25 +118,3 @@ class _SpareKeeper(ImageKeeper):
                 copying.cancel()
         await in_thread(GarbageCollector(self._store).sweep)
         raise ImageError("this manager is short of disk space")
-
-
-@dataclass(frozen=True, slots=True)
-class _AllNodes:
-    """The `Peers` for spares. Unlike a task's downloads, these need no assignment."""
-
-    blobs: BlobRelay
-    snapshot: Callable[[], Snapshot]
-    manager: NodeId
-
-    async def image_sources(self, image: str) -> Sequence[NodeId]:
-        return [self.manager, *sources(self.snapshot(), self.manager, image)]
-
-    async def is_image_granted(self, image: str) -> bool:  # noqa: ARG002
-        return True
-
-    @asynccontextmanager
-    async def read_blob(
-        self, source: NodeId, image: str, blob: str
-    ) -> AsyncGenerator[AsyncIterator[bytes]]:
-        async with self.blobs.read_blob(source, image, blob, with_spares=True) as chunks:
-            yield chunks

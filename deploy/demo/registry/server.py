@@ -1,6 +1,7 @@
 """HTTP server that implements the pull and push endpoints of OCI distribution-spec 1.0.
 
-Repositories under `private/` require `USER` and `PASSWORD`.
+It answers as Docker Hub does: every request needs a token, blobs redirect to a CDN, and it can
+limit the GETs of manifests. Repositories under `private/` require `USER` and `PASSWORD`.
 """
 
 import base64
@@ -10,22 +11,39 @@ import socket
 import threading
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import cast
+from urllib.parse import parse_qs
 
 from deploy.demo.registry.images import image_of
 from deploy.demo.registry.packing import Blob, PackedImage
 
 USER, PASSWORD = "alice", "wonderland"
+IDENTITY_TOKEN = "looking-glass"  # noqa: S105
 PRIVATE = "private/"
 REGISTRIES = ("docker.io", "gcr.io", "ghcr.io", "mcr.microsoft.com", "public.ecr.aws", "quay.io",
               "registry.gitlab.com", "registry.k8s.io", "registry.example.com",
               "registry.example:5000")  # fmt: skip
 """Registries that `write_registries_conf` redirects to the test registry."""
+_SIGNATURE = "signature=a%2Fb%7E%3D"
+"""The query of a CDN's URL, which is invalid if a client normalizes it."""
 _UPLOAD = re.compile(r"/v2/(?P<name>.+)/blobs/uploads/(?P<id>\d*)(?:\?.*)?")
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs)/(?P<reference>[^/]+)")
+
+
+@dataclass
+class Fault:
+    """A failure of the next requests that match a pattern."""
+
+    pattern: str
+    """A regular expression that is searched in `METHOD path`."""
+    status: int = 0
+    """The status of the response, or 0 to cut the connection in the middle of the body."""
+    count: int = 1
+    headers: Mapping[str, str] = field(default_factory=dict)
 
 
 class Registry(ThreadingHTTPServer):
@@ -58,6 +76,19 @@ class Registry(ThreadingHTTPServer):
         self.uploads: list[bytearray] = []
         self.requests: list[str] = []
         """Successful manifest and blob requests, as `METHOD name kind reference`."""
+        self.faults: list[Fault] = []
+        self.pulls_left: float = float("inf")
+        """Number of manifest GETs after which all further ones get status 429."""
+        self.supports_ranges = True
+        self.cdn: Registry = self
+        """The server to which blob requests are redirected."""
+        self.log: list[tuple[str, dict[str, str]]] = []
+        """All requests, as `METHOD path` and the headers."""
+
+    @property
+    def manifest_gets(self) -> list[str]:
+        """The requests that Docker Hub counts."""
+        return [it for it in self.requests if re.match(r"GET \S+ manifests ", it)]
 
     @property
     def address(self) -> str:
@@ -88,36 +119,80 @@ def _image_of(name: str, tag: str) -> PackedImage | None:
 
 class _Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    _is_cut = False
 
     @property
     def registry(self) -> Registry:
         """The server that accepted this request."""
         return cast("Registry", self.server)
 
+    def parse_request(self) -> bool:
+        """Log a request and apply any fault. Return whether it still needs a response."""
+        if not super().parse_request():
+            return False
+        request = f"{self.command} {self.path}"
+        self.registry.log.append((request, dict(self.headers)))
+        for fault in self.registry.faults:
+            if fault.count and re.search(fault.pattern, request):
+                fault.count -= 1
+                self._is_cut = not fault.status
+                if fault.status:
+                    self._read_body()
+                    self._respond(fault.status, b"<html>", "text/html", fault.headers)
+                return self._is_cut
+        return True
+
     def do_GET(self) -> None:
         """Serve a manifest, a blob, a token, or the API version check."""
+        match = _PATH.fullmatch(self.path)
         if self.path.startswith("/token"):
             self._give_token()
-            return
-        if self.path.rstrip("/") == "/v2":
-            is_known = "Authorization" in self.headers
-            self._respond(200, b"{}") if is_known else self._reject(401, "UNAUTHORIZED")
-            return
-        match = _PATH.fullmatch(self.path)
-        if match is None:
-            self._reject(404, "NAME_UNKNOWN")
-            return
-        name, kind, reference = match.group("name", "kind", "reference")
-        if not self._may_access(name):
+        elif self.path.startswith("/cdn/"):
+            self._serve_from_cdn()
+        elif not self._may_access(match["name"] if match else ""):
             self._reject(401, "UNAUTHORIZED")
-            return
-        blobs = self.registry.blobs
-        blob = blobs.get(reference) if kind == "blobs" else self.registry.manifest(name, reference)
+        elif match:
+            self._serve(*match.group("name", "kind", "reference"))
+        elif self.path.rstrip("/") == "/v2":
+            self._respond(200, b"{}")
+        else:
+            self._reject(404, "NAME_UNKNOWN")
+
+    def _serve(self, name: str, kind: str, reference: str) -> None:
+        registry, is_get = self.registry, self.command == "GET"
+        is_blob = kind == "blobs"
+        blob = registry.blobs.get(reference) if is_blob else registry.manifest(name, reference)
         if blob is None:
-            self._reject(404, "BLOB_UNKNOWN" if kind == "blobs" else "MANIFEST_UNKNOWN")
+            self._reject(404, "BLOB_UNKNOWN" if is_blob else "MANIFEST_UNKNOWN")
             return
-        self.registry.requests.append(f"{self.command} {name} {kind} {reference}")
-        self._respond(200, blob.content, blob.media_type, {"Docker-Content-Digest": blob.digest})
+        if is_get and not is_blob:
+            if registry.pulls_left < 1:
+                self._reject(429, "TOOMANYREQUESTS", {"RateLimit-Remaining": "0;w=21600"})
+                return
+            registry.pulls_left -= 1
+        registry.requests.append(f"{self.command} {name} {kind} {reference}")
+        if is_get and is_blob:
+            registry.cdn.blobs[reference] = blob
+            # A client may know this server under another address.
+            origin = "" if registry.cdn is registry else f"http://{registry.cdn.address}"
+            self._respond(307, b"", headers={"Location": f"{origin}/cdn/{reference}?{_SIGNATURE}"})
+        else:
+            digest = {"Docker-Content-Digest": blob.digest}
+            self._respond(200, blob.content, blob.media_type, digest)
+
+    def _serve_from_cdn(self) -> None:
+        digest, _, signature = self.path.removeprefix("/cdn/").partition("?")
+        blob = self.registry.blobs.get(digest)
+        wanted = re.fullmatch(r"bytes=(\d+)-", self.headers.get("Range", ""))
+        if blob is None or signature != _SIGNATURE:
+            self._respond(403, b"")
+        elif wanted and self.registry.supports_ranges:
+            start, size = int(wanted[1]), len(blob.content)
+            part = {"Content-Range": f"bytes {start}-{size - 1}/{size}"}
+            self._respond(206, blob.content[start:], blob.media_type, part)
+        else:
+            self._respond(200, blob.content, blob.media_type)
 
     do_HEAD = do_GET  # noqa: N815
 
@@ -125,7 +200,12 @@ class _Handler(BaseHTTPRequestHandler):
         """Accept a manifest, or start, continue or complete the upload of a blob."""
         body = self._read_body()
         match = _UPLOAD.fullmatch(self.path) or _PATH.fullmatch(self.path)
-        if match is None or not self._may_access(match["name"]):
+        if self.path.startswith("/token"):
+            is_valid = parse_qs(body.decode()).get("refresh_token") == [IDENTITY_TOKEN]
+            self._respond(
+                200 if is_valid else 400, f'{{"access_token":"{USER}"}}'.encode() * is_valid
+            )
+        elif match is None or not self._may_access(match["name"]):
             self._reject(401, "UNAUTHORIZED")
         elif match.re is _PATH:
             manifest = Blob(body, self.headers.get("Content-Type", ""))
@@ -161,7 +241,8 @@ class _Handler(BaseHTTPRequestHandler):
         return body
 
     def _may_access(self, name: str) -> bool:
-        return PRIVATE not in name or self.headers.get("Authorization") == f"Bearer {USER}"
+        tokens = (USER,) if PRIVATE in name else (USER, "anybody")
+        return self.headers.get("Authorization") in [f"Bearer {it}" for it in tokens]
 
     def _give_token(self) -> None:
         """Issue a bearer token: the user's for valid credentials, an anonymous one for none."""
@@ -173,12 +254,12 @@ class _Handler(BaseHTTPRequestHandler):
         token = USER if sent else "anybody"
         self._respond(200, f'{{"token":"{token}","access_token":"{token}"}}'.encode())
 
-    def _reject(self, status: int, code: str) -> None:
+    def _reject(self, status: int, code: str, headers: Mapping[str, str] | None = None) -> None:
         text = code.lower().replace("_", " ")
         realm = f'Bearer realm="http://{self.registry.address}/token",service="tests"'
         ask = {"WWW-Authenticate": realm} if status == HTTPStatus.UNAUTHORIZED else {}
         body = f'{{"errors":[{{"code":"{code}","message":"{text}"}}]}}'.encode()
-        self._respond(status, body, "application/json", ask)
+        self._respond(status, body, "application/json", headers or ask)
 
     def _respond(
         self,
@@ -194,10 +275,11 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         if self.command != "HEAD":
-            self.wfile.write(body)
+            self.wfile.write(body[: len(body) // 2] if self._is_cut else body)
+        self.close_connection |= self._is_cut
 
     def handle(self) -> None:
-        """Serve a connection. skopeo resets the ones that it no longer needs."""
+        """Serve a connection. Clients reset the ones that it no longer needs."""
         with suppress(ConnectionError):
             super().handle()
 

@@ -12,7 +12,7 @@ import pytest
 from cluster.client.connection.api import Client
 from cluster.client.errors import ApiError
 from cluster.formats.local_cluster import Layout
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from deploy.demo.registry.server import Registry, write_registries_conf
 from tests.e2e import lab
 from tests.support.deadlines import PROMPT_S

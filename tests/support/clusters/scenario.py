@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from unittest.mock import patch
 
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from cluster.local.bootstrap import CLUSTER_SPEC
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.e2e.lab import local_cluster, short_directory, wait_until

@@ -60,7 +60,7 @@ IPV6_PREFIX = "2001:db8:77::"
 IPV6_GATEWAY = f"{IPV6_PREFIX}1"
 """The same host on an IPv6-only LAN."""
 IPV6_REGISTRY = "registry.test"
-"""The name of `IPV6_GATEWAY` on the nodes, because skopeo takes no IPv6 address as a registry."""
+"""The name of `IPV6_GATEWAY` on the nodes, which they resolve as they would a real registry's."""
 _HOST_NETWORK = os.open("/proc/self/ns/net", os.O_RDONLY)
 DISK_BYTES = 16 << 30
 _STACK_DUMP_S = 2.0

@@ -10,7 +10,7 @@ from tests.system.vm import systems
 from tests.system.vm.machine import CHECKOUT
 
 SUITE = "trixie"
-_RECOMMENDED = ("ca-certificates", "crun", "haproxy", "skopeo", "tini", "uidmap", "passt")
+_RECOMMENDED = ("ca-certificates", "crun", "haproxy", "tini", "uidmap", "passt")
 _SERVER = (
     "openssh-server", "sudo", "dbus", "python3", "make", "curl", "nftables", "docker.io",
     "docker-cli",

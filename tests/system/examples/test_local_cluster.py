@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.e2e.lab import local_cluster, short_directory, wait_until
 from tests.e2e.manual_pages import follow_readme

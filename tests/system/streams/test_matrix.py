@@ -25,7 +25,7 @@ from random import Random
 import pytest
 
 from cluster.formats.local_cluster import Layout
-from cluster.images.skopeo import REGISTRIES_CONF
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from cluster.local.control import ControlRequest, send_request
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.e2e import lab

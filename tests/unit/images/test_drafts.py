@@ -6,7 +6,7 @@ import resource
 import stat
 import subprocess
 import tarfile
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,11 +16,14 @@ from hypothesis import strategies as st
 
 from cluster.formats.images.image import ImageError, Progress
 from cluster.formats.images.layer_archive import DRAFTS_MAX
-from cluster.images import skopeo
+from cluster.images.distribution.messages import (
+    Call,
+    Done,
+    GetBlobs,
+    Reply,
+)
 from cluster.images.gc import GarbageCollector
 from cluster.images.layers import Layers
-from cluster.images.registry import Registry
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.spares import SpareStore
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
@@ -29,6 +32,7 @@ from cluster.linux.file_tree import remove_tree
 from cluster.runtime.shim.layers import mount_image
 from deploy.demo.registry.packing import Entry, archive, directory, layer, pack, symlink
 from deploy.demo.registry.server import Registry as LoopbackRegistry
+from tests.fakes.registry import tampered
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.images.layers import hard_link, leave_space, unpack
@@ -199,14 +203,14 @@ async def test_drafts_count_only_after_the_download(
 ) -> None:
     may_end = asyncio.Event()
 
-    async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        result = await skopeo.run(call, on_line)
-        await may_end.wait()
-        return result
+    async def delay(call: Call, reply: Reply) -> AsyncGenerator[Reply]:
+        if isinstance(call, GetBlobs) and isinstance(reply, Done):
+            await may_end.wait()
+        yield reply
 
     top = image_store.directory
     async with asyncio.TaskGroup() as group:
-        pull = group.create_task(ImageStore(top, Registry(run)).ensure(image))
+        pull = group.create_task(ImageStore(top, tampered(delay)).ensure(image))
         await wait_until(lambda: len(live_files.matching(top, "drafts/*/*/diff/*")) == 2)
         GarbageCollector(image_store).collect(FAR_FUTURE)
         (drafted,) = (it.stat() for it in top.glob("drafts/*/*/diff/second"))

@@ -9,6 +9,7 @@ import os
 import tarfile
 import traceback
 from collections.abc import Awaitable, Callable
+from compression import zstd
 from dataclasses import replace
 from pathlib import Path
 
@@ -30,7 +31,7 @@ from deploy.demo.registry.packing import (
 )
 from deploy.demo.registry.server import Registry
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.layers import HONEST, TAR, ZSTD_FRAME, compressed, hard_link, top_file
+from tests.unit.images.layers import HONEST, TAR, compressed, hard_link, top_file
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
 
@@ -143,12 +144,11 @@ async def test_layer_cannot_use_the_last_inodes(pull: Pull) -> None:
         await pull(layer([Entry("d/" * 400 + "f")]))
 
 
-async def test_zstd_bomb_is_stopped_before_it_is_unpacked(pull: Pull) -> None:
+async def test_zstd_bomb_is_stopped_before_it_fills_the_disk(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=264m")
-    zeros = (2**17 << 3 | 2).to_bytes(3, "little") + b"\0"  # a run-length block of 128 KiB
-    bomb = ZSTD_FRAME + zeros * 256 + b"\1\0\0"
+    content = archive([Entry("zeros", bytes(2**25))])
     with pytest.raises(ImageError, match=r"failed to store image .*no space left"):
-        await pull(Layer(bomb, Blob(bytes(2**25)).digest, f"{TAR}+zstd"))
+        await pull(Layer(zstd.compress(content), Blob(content).digest, f"{TAR}+zstd"))
 
 
 @pytest.mark.parametrize("kind", ["", "+gzip", "+zstd"])

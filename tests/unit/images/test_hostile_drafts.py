@@ -1,7 +1,6 @@
-"""Drafts with a compromised skopeo or helper, a killed daemon and an unusual store."""
+"""Drafts with a compromised helper, a killed daemon and an unusual store."""
 
 import asyncio
-import json
 import os
 import signal
 import subprocess
@@ -17,20 +16,17 @@ import pytest
 from cluster.aio import process_output
 from cluster.formats.images.image import ImageError, Progress
 from cluster.formats.images.layer_archive import DRAFTS_MAX
-from cluster.images import layers, skopeo
+from cluster.images import layers
 from cluster.images.drafts import drafting
 from cluster.images.gc import GarbageCollector
-from cluster.images.registry import Registry
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
-from cluster.images.staging import Staging
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
 from cluster.linux.confinement import helper_command
-from deploy.demo.registry.packing import Blob, Entry, Layer, archive, layer, pack
+from deploy.demo.registry.packing import Entry, Layer, archive, pack
 from deploy.demo.registry.server import Registry as LoopbackRegistry
 from tests.support import live_files
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.layers import HONEST, compressed, leave_space, top_file, unpack
+from tests.unit.images.layers import HONEST, compressed, top_file, unpack
 from tests.unit.polling import wait_until
 
 pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
@@ -59,26 +55,6 @@ def allocating_below(size_bytes: int) -> Generator[None]:
 def running(program: str) -> Callable[..., tuple[str, ...]]:
     """Return a `helper_command` for a helper that an archive has made run `program`."""
     return lambda *_: (sys.executable, "-S", "-c", program)
-
-
-async def test_unlisted_layer_takes_no_space_from_the_image(
-    image_store: ImageStore, registry: LoopbackRegistry
-) -> None:
-    top = image_store.directory
-    unlisted = Blob(layer([Entry("unlisted", bytes(LARGE_BYTES)), Entry("last")]).blob)
-    name = publish(registry, layer([Entry("listed", bytes(LARGE_BYTES))]))
-
-    async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        path = Path(call.access.output, "blobs/sha256", unlisted.digest[7:])
-        await asyncio.to_thread(path.write_bytes, unlisted.content)
-        on_line(f"Copying blob {unlisted.digest}")
-        await wait_until(lambda: bool(live_files.matching(top, "drafts/*/*/diff/last")))
-        return await skopeo.run(call, lambda _: None)
-
-    leave_space(LARGE_BYTES * 3 // 2)
-    image = await ImageStore(top, Registry(run)).ensure(name)
-    assert top_file(image, "listed").exists()
-    assert not [*top.rglob("unlisted"), *top.rglob(unlisted.digest[7:])]
 
 
 async def test_unlisted_layer_is_not_waited_for(image_store: ImageStore, tmp_path: Path) -> None:
@@ -187,43 +163,6 @@ async def test_only_the_first_helpers_start_if_all_drafts_fail(
     async with drafting(image_store.layers, image_store.drafts, started.append) as drafts:
         await drafts.finish({str(it): invalid for it in range(2 * DRAFTS_MAX)})
     assert 0 < len(started) <= DRAFTS_MAX
-
-
-def delivering(blob: Blob) -> Registry:
-    """Return a client whose skopeo presents `blob` both as a layer and as the manifest."""
-
-    async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        output = Path(call.access.output)
-        (output / "blobs/sha256" / blob.digest[7:]).write_bytes(blob.content)
-        (output / "index.json").write_text(json.dumps({"manifests": [blob.descriptor()]}))
-        on_line(f"Copying blob {blob.digest}")
-        return SkopeoResult(0, b"", "")
-
-    return Registry(run)
-
-
-async def test_manifest_is_bounded_if_skopeo_calls_it_a_layer(tmp_path: Path) -> None:
-    blob = Blob(bytes(3 * LARGE_BYTES))
-    with allocating_below(2 * LARGE_BYTES), pytest.raises(ImageError, match="manifest"):
-        await ImageStore(tmp_path / "images", delivering(blob)).ensure(f"large@{blob.digest}")
-
-
-@pytest.mark.parametrize("is_parent", [False, True])
-async def test_skopeo_cannot_have_a_file_of_the_node_truncated(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_parent: bool
-) -> None:
-    blob, outside, adopt = Blob(b"content"), tmp_path / "outside", Staging.adopt
-
-    async def adopt_and_swap(self: Staging, digest: str, out: Path, name: str, limit: int) -> None:
-        await adopt(self, digest, out, name, limit)
-        if not outside.exists():
-            swapped = (out / name).parent if is_parent else out / name
-            swapped.symlink_to(swapped.rename(outside))
-
-    monkeypatch.setattr(Staging, "adopt", adopt_and_swap)
-    with pytest.raises(ImageError, match="manifest"):
-        await ImageStore(tmp_path / "images", delivering(blob)).ensure(f"swapped@{blob.digest}")
-    assert (outside / blob.digest[7:] if is_parent else outside).read_bytes() == blob.content
 
 
 KILLED_PULL = """

@@ -5,18 +5,30 @@ import contextlib
 import os
 import stat
 import struct
+from collections.abc import AsyncGenerator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from cluster.formats.images.image import Image, ImageError, ImageNotFoundError, Progress
 from cluster.formats.images.reference import parse_reference
-from cluster.images.registry import ANSWER_TIMEOUT_S, Registry
-from cluster.images.relay import Relay, serve
-from cluster.images.skopeo import REGISTRIES_CONF, OnLine, SkopeoCall, SkopeoResult
+from cluster.images import relay
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
+from cluster.images.distribution.messages import (
+    Call,
+    Cause,
+    Done,
+    Failure,
+    Reply,
+    Target,
+)
+from cluster.images.registry import Registry
+from cluster.images.session import ANSWER_TIMEOUT_S
 from cluster.images.store import ImageStore
 from deploy.demo.registry.server import PASSWORD, USER, write_registries_conf
 from deploy.demo.registry.server import Registry as LoopbackRegistry
+from tests.fakes.registry import scripted
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import auth
 from tests.unit.virtual_time import virtual
@@ -126,11 +138,11 @@ async def test_concurrent_pulls_download_each_blob_once(
 
 
 async def test_image_is_pulled_through_relay(store: ImageStore, tmp_path: Path) -> None:
-    relay = tmp_path / "relay.sock"
-    cut_off = ImageStore(store.directory, Registry(Relay(relay)))
-    with pytest.raises(ImageError, match=f"registry relay at {relay}: No such file"):
+    path = tmp_path / "relay.sock"
+    cut_off = ImageStore(store.directory, Registry(partial(relay.connect, path)))
+    with pytest.raises(ImageError, match=f"registry relay at {path}: No such file"):
         await cut_off.ensure("relayed:1")
-    async with serve(relay):
+    async with relay.serve(path):
         image = await cut_off.ensure("relayed:1")
         assert read(image, "srv/www/tag") == "1"
         with pytest.raises(ImageNotFoundError, match="manifest unknown"):
@@ -158,9 +170,9 @@ async def test_login_is_sent_only_to_its_registry(
         return auth(username=USER, password=PASSWORD, serveraddress=server)["X-Registry-Auth"]
 
     private = parse_reference(f"{registry.address}/private/x")
-    assert await store.registry.inspect(private, login(f"https://{registry.address}/v1/"))
+    assert await store.registry.digest(private, login(f"https://{registry.address}/v1/"))
     with pytest.raises(ImageNotFoundError, match="pull access denied"):
-        await store.registry.inspect(private, login("127.0.0.1:1"))
+        await store.registry.digest(private, login("127.0.0.1:1"))
 
 
 async def test_stored_image_is_used_after_credentials_expire(
@@ -187,32 +199,31 @@ async def test_stored_image_stands_in_for_a_silent_registry(
 ) -> None:
     image = await store.ensure("redis:7")
     monkeypatch.setattr("cluster.images.registry.SILENT_S", 0.01)
-    silent = ImageStore(store.directory, Registry(SlowSkopeo()))
+    silent = ImageStore(store.directory, scripted(SlowRegistry()))
     async with asyncio.timeout(ANSWER_TIMEOUT_S / 2):
         assert await silent.ensure("redis:7") == image
 
 
-class SlowSkopeo:
-    """A `Runner` whose registry answers after `delay_s`."""
+class SlowRegistry:
+    """A client whose registry first responds after `delay_s`."""
 
     delay_s = 3600.0
 
-    async def __call__(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        del call, on_line
-        await asyncio.sleep(self.delay_s)
-        return SkopeoResult(0, b"{}", "")
+    async def __call__(self, target: Target, _call: Call) -> AsyncGenerator[Reply]:
+        await asyncio.sleep(min(self.delay_s, target.first_response_s))
+        is_silent = self.delay_s > target.first_response_s
+        yield Failure(Cause.SILENT, "") if is_silent else Done(f"sha256:{'a' * 64}")
 
 
 @virtual
 async def test_silence_is_remembered_until_the_registry_answers_or_a_minute_ends() -> None:
-    skopeo, clock = SlowSkopeo(), asyncio.get_running_loop().time
-    registry = Registry(skopeo)
+    server, clock = SlowRegistry(), asyncio.get_running_loop().time
+    registry = scripted(server)
 
     async def waited_s(name: str, delay_s: float = 3600.0) -> int:
-        skopeo.delay_s, begun, reference = delay_s, clock(), parse_reference(name)
+        server.delay_s, begun, reference = delay_s, clock(), parse_reference(name)
         with contextlib.suppress(ImageError):
-            async with registry.unless_silent(reference.domain):
-                await registry.digest(reference)
+            await registry.digest(reference, has_alternative=True)
         return round(clock() - begun)
 
     assert [await waited_s(it) for it in ("a.test/x", "a.test/y", "b.test/x")] == [10, 2, 10]

@@ -52,9 +52,10 @@ class _Login:
     username: str = ""
     password: str = field(default="", repr=False)
     identitytoken: str = field(default="", repr=False)
+    registrytoken: str = field(default="", repr=False)
 
     def __bool__(self) -> bool:
-        return bool(self.username or self.identitytoken)
+        return bool(self.username or self.identitytoken or self.registrytoken)
 
 
 def login_header(image: str, *, is_expected: bool = True) -> dict[str, str]:
@@ -154,8 +155,6 @@ class _Stores:
         if key is None:
             return str(path), _Login()
         entry = _folded(auths[key])
-        if entry.text("registrytoken"):
-            self.say(f"warning: ignored the registrytoken for {key} in {path}: not supported")
         try:
             return str(path), _parse_entry(entry)
         except ValueError as error:
@@ -237,7 +236,7 @@ def _parse_entry(entry: JsonObject) -> _Login:
         if not (username and colon):
             raise ValueError("expected `auth` to be USER:PASSWORD in base64")
         password = password.strip("\0")
-    return _Login(username, password, entry.text("identitytoken"))
+    return _Login(username, password, entry.text("identitytoken"), entry.text("registrytoken"))
 
 
 def _parse_variable(text: str) -> dict[str, _Login]:

@@ -24,8 +24,6 @@ from cluster.images.locks import locked
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.holdings import open_blob
 from cluster.images.peers.provider import ClusterImages
-from cluster.images.registry import Registry as RegistryClient
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult, run
 from cluster.images.store import ImageStore
 from cluster.linux import syscalls
 from cluster.linux.free_space import SPARE_BYTES_MIN, SPARE_INODES_MIN
@@ -181,20 +179,16 @@ async def test_unused_image_gives_up_its_quota(
     """statvfs(2) does not show a user's quota, so only a write notices it."""
     pwrite = os.pwrite
 
-    async def run_within_quota(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        if call.verb == "copy" and store.find("old"):
-            return SkopeoResult(1, b"", 'level=fatal msg="write /out/x: disk quota exceeded"')
-        return await run(call, on_line)
-
     def write_within_quota(descriptor: int, data: bytes, offset: int) -> int:
-        if offset and store.find("pulled"):
+        if offset and store.find(occupant):
             raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
         return pwrite(descriptor, data[:1000], offset)
 
     await pull("old")
-    store.registry = RegistryClient(run_within_quota)
-    await pull("pulled")
     monkeypatch.setattr(os, "pwrite", write_within_quota)
+    occupant = "old"
+    await pull("pulled")
+    occupant = "pulled"
     await upload(outside, NEW.blob)
     assert tags(store) == {"new"}
 

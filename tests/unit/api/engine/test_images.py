@@ -90,8 +90,7 @@ async def test_pull_reports_error_in_stream_when_layer_is_missing(
     assert image is not None
     registry.images["library/broken:half"] = replace(image, blobs=image.blobs[:-1])
     lines = await pull(outside, fromImage="broken", tag="half")
-    causes = ("404 (Not Found)", "blob unknown")  # skopeo's wording depends on its version
-    assert any(cause in lines[-1]["error"] for cause in causes)
+    assert "blob unknown" in lines[-1]["error"]
     assert lines[-1]["errorDetail"]["message"] == lines[-1]["error"]
 
 

@@ -7,6 +7,14 @@ import pytest
 from cluster.api.http.errors import UnauthorizedError
 from cluster.api.swarm.registries import api_error_for
 from cluster.formats.images.reference import parse_reference
+from cluster.images.distribution.messages import (
+    Cause,
+    Credentials,
+    Failure,
+    Purpose,
+    Resolve,
+    Target,
+)
 from cluster.images.error_messages import explain
 from cluster.images.store import ImageStore
 from cluster.model.errors import ForbiddenError, NotFoundError, UnavailableError
@@ -72,22 +80,13 @@ class TestDistribution:
 
 
 def test_registry_error_maps_to_api_error() -> None:
-    reference = parse_reference("shop/x")
-
-    def kind(message: str) -> type[Exception]:
-        return type(api_error_for(explain(f'level=fatal msg="{message}"', reference)))
-
-    assert kind("reading manifest latest in r/x: unauthorized: authentication required") is (
-        UnauthorizedError
-    )
-    assert kind("requested access to the resource is denied") is ForbiddenError
-    assert kind("reading manifest latest in r/x: manifest unknown") is NotFoundError
-    assert kind("dial tcp 127.0.0.1:1: connect: connection refused") is UnavailableError
-
-
-def test_ipv6_registry_address_that_skopeo_rejects_gets_a_remedy() -> None:
-    error = 'level=fatal msg="invalid reference format"'
-    assert "use a hostname" in str(explain(error, parse_reference("[2001:db8::1]:5000/x")))
+    target = Target(parse_reference("shop/x"), Credentials(), Purpose.PULL, 1, 1)
+    kinds = {it: type(api_error_for(explain(Failure(it, ""), Resolve(), target))) for it in Cause}
+    assert kinds == dict.fromkeys(Cause, UnavailableError) | {
+        Cause.UNAUTHORIZED: UnauthorizedError,
+        Cause.DENIED: ForbiddenError,
+        Cause.NOT_FOUND: NotFoundError,
+    }
 
 
 async def test_search_is_not_supported(outside: Caller) -> None:

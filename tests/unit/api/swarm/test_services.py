@@ -485,7 +485,7 @@ async def test_image_produces_warning_when_no_node_supports_it(
     await backend.propose([PutNode(replace(node, description=poor))])
     image = _task(ContainerSpec={"Image": "nginx"})
     (warning,) = (await api.post("/services/create", image, 201))["Warnings"]
-    assert "install the packages crun and skopeo on n1" in warning
+    assert "install the package crun on n1" in warning
     process = {**_task(), "Name": "a"}
     assert (await api.post("/services/create", process, 201))["Warnings"] is None
 

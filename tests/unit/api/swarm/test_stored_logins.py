@@ -36,7 +36,7 @@ async def test_denied_lookup_is_repeated_with_the_stored_login(
     db = with_task(db, replace(db.spec.task, registry_auth="stored"))
     describe = AsyncMock(side_effect=[AccessDeniedError("denied"), "manifest"])
     backend = Mock(snapshot=lambda: snapshot_of(db))
-    backend.images.registry = Mock(describe=describe, unless_silent=lambda _: nullcontext())
+    backend.images.registry = Mock(describe=describe)
     request = make_mocked_request("GET", f"/?service={service}", headers)
     with nullcontext() if is_used else pytest.raises(AccessDeniedError):
         await _describe(backend, request, parse_reference(image))

@@ -24,7 +24,7 @@ from tests.unit.client.conftest import Shell
 
 WORKER = make_node(NodeId("w" * 25), "w1", Role.WORKER, 2)
 CREATE_SERVICE = ("service", "create", "--detach", "--no-resolve-image")
-"""Resolving an image would start skopeo, which takes longer than most of these tests."""
+"""Resolving an image would start a sandbox, which takes longer than most of these tests."""
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from cluster.formats.images.manifest import (
     HistoryEntry,
     read_blob_sizes_untrusted,
     read_description_untrusted,
-    read_listed_untrusted,
     read_manifest_or_index_untrusted,
     read_manifest_untrusted,
+    read_platform_manifests_untrusted,
 )
 from cluster.formats.images.reference import parse_reference
 
@@ -200,4 +200,11 @@ def test_platforms_of_an_index_omit_attestations_and_entries_without_one() -> No
     listed = [{"digest": DIGEST, "platform": it} for it in (*platforms, None)]
     found = read_manifest_or_index_untrusted(json.dumps({"manifests": listed}).encode())
     assert [(it.os, it.architecture) for it in found.platforms] == [("linux", "arm64")]
-    assert read_listed_untrusted(json.dumps(MANIFEST).encode()) == []
+
+
+def test_variant_that_every_cpu_runs_comes_first() -> None:
+    variants = [{"os": "linux", "architecture": "amd64", "variant": it} for it in ("v3", "")]
+    digests = [f"sha256:{number:064}" for number in range(3)]
+    pairs = zip(digests, (None, *variants), strict=True)
+    index = json.dumps({"manifests": [{"digest": it, "platform": on} for it, on in pairs]})
+    assert read_platform_manifests_untrusted(index.encode(), "amd64") == digests[::-1]

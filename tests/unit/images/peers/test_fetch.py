@@ -19,20 +19,26 @@ from cluster.formats.images.manifest import (
     read_platform_manifests_untrusted,
 )
 from cluster.formats.images.reference import UNNAMED, parse_reference
+from cluster.images.distribution.messages import (
+    Call,
+    Reply,
+    Target,
+)
 from cluster.images.gc import GarbageCollector
 from cluster.images.inventory import KEEP_S
-from cluster.images.peers import fetch, keeper, provider
+from cluster.images.peers import fetch, keeper, manifests, provider
 from cluster.images.peers.fetch import PeerFetcher
 from cluster.images.peers.holdings import complete_images, open_blob
 from cluster.images.peers.keeper import CopyKeeper
 from cluster.images.peers.pace import Pace
 from cluster.images.peers.provider import ClusterImages
 from cluster.images.registry import Registry as RegistryClient
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.store import PULLS_MAX, ImageStore
 from cluster.model.errors import ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
+from deploy.demo.registry.server import Registry
+from tests.fakes.registry import failure, scripted
 from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.images.stored_images import NAME, add, contents, now
@@ -86,7 +92,7 @@ class Receiver:
     def __init__(self, directory: Path, peers: Neighbors, error: str = "") -> None:
         self._error = error
         self.registry_calls = 0
-        self.store = ImageStore(directory / "receiver", RegistryClient(self._skopeo))
+        self.store = ImageStore(directory / "receiver", scripted(self._answer))
         self.fetcher = PeerFetcher(self.store, peers, go_architecture(platform.machine()))
 
     async def ensure(self, reference: str, *, is_local: bool = True) -> Image:
@@ -103,12 +109,11 @@ class Receiver:
             yield copies
             running.cancel()
 
-    async def _skopeo(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        del call, on_line
+    async def _answer(self, _target: Target, _call: Call) -> AsyncGenerator[Reply]:
         self.registry_calls += 1
         if not self._error:
             await asyncio.Event().wait()
-        return SkopeoResult(1, b"", self._error)
+        yield failure(self._error)
 
 
 async def test_only_missing_blobs_are_fetched_once_and_never_from_a_registry(
@@ -163,7 +168,7 @@ async def test_blob_is_served_only_as_part_of_its_image(image_store: ImageStore)
             open_blob(image_store, public.digest, blob)
 
 
-@pytest.mark.parametrize("error", ["connection refused", "manifest unknown", ""])
+@pytest.mark.parametrize("error", ["connection refused", "manifest unknown", "toomanyrequests", ""])
 async def test_multi_platform_image_comes_from_a_node_if_its_registry_fails(
     image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: str
 ) -> None:
@@ -181,7 +186,7 @@ async def test_multi_platform_image_comes_from_a_node_if_its_registry_fails(
         await foreign.fetch(parse_reference(f"busybox@{pulled.digest}"), is_local=False)
 
 
-@pytest.mark.parametrize("error", ["unauthorized", "denied", "status 403 (Forbidden)"])
+@pytest.mark.parametrize("error", ["unauthorized", "denied"])
 async def test_nodes_are_not_asked_if_the_registry_denies_access(
     image_store: ImageStore, tmp_path: Path, error: str
 ) -> None:
@@ -189,6 +194,20 @@ async def test_nodes_are_not_asked_if_the_registry_denies_access(
     with pytest.raises(ImageError, match="pull access denied"):
         await Receiver(tmp_path, peers, error).ensure(f"app@sha256:{'0' * 64}", is_local=False)
     assert peers.requests == []
+
+
+async def test_manifests_come_from_nodes_and_layers_from_the_registry(
+    image_store: ImageStore, registry: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifests, "SOURCE_TIMEOUT_S", 0.2)
+    pulled = await image_store.ensure("busybox")
+    node = Receiver(tmp_path, Neighbors(image_store, "silent", "endless", "corrupt", "honest"))
+    node.store.registry = RegistryClient()
+    registry.requests.clear()
+    assert (await node.ensure(f"busybox@{pulled.digest}", is_local=False)).id == pulled.id
+    assert registry.requests[0].startswith("HEAD")
+    assert registry.manifest_gets == []
+    assert f"GET library/busybox blobs {pulled.id}" in registry.requests
 
 
 async def test_nodes_supply_a_granted_image_after_a_denial(

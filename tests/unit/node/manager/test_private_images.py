@@ -13,12 +13,15 @@ from aiohttp.test_utils import make_mocked_request
 from cluster.api.local_images.blobs import BLOB_PATH, BlobRelay
 from cluster.formats.images.image import ImageError
 from cluster.images import gc
+from cluster.images.distribution.messages import (
+    Call,
+    Reply,
+    Target,
+)
 from cluster.images.gc import GarbageCollector
 from cluster.images.inventory import KEEP_S
 from cluster.images.peers import keeper
 from cluster.images.peers.holdings import complete_images
-from cluster.images.registry import Registry
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.spares import SpareStore
 from cluster.images.store import ImageStore
 from cluster.model.errors import NotFoundError
@@ -27,6 +30,7 @@ from cluster.model.node import Condition, Feature, Resource, ResourceSample
 from cluster.node.manager import private_images
 from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend
+from tests.fakes.registry import failure, scripted
 from tests.support.deadlines import DEADLINE_S
 from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
@@ -44,7 +48,7 @@ class Manager(MemoryBackend):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.images = ImageStore(directory / "images", Registry(self._skopeo))
+        self.images = ImageStore(directory / "images", scripted(self._answer))
         self.spares = SpareStore(self.images)
         self.set_membership(replace(self.membership(), node=M1))
         self.world = World()
@@ -81,15 +85,14 @@ class Manager(MemoryBackend):
             yield
             running.cancel()
 
-    async def _skopeo(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        del call, on_line
+    async def _answer(self, _target: Target, _call: Call) -> AsyncGenerator[Reply]:
         if self.is_image_huge:
             self.disk_percent = 89  # DiskPressure begins at 90
             try:
                 await asyncio.Event().wait()
             finally:
                 self.is_image_huge = False
-        return SkopeoResult(1, b"", "unauthorized")
+        yield failure("unauthorized")
 
 
 @pytest.fixture

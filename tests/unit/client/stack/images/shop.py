@@ -2,17 +2,25 @@
 
 import json
 import re
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 
-from cluster.images.registry import Registry
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
+from cluster.images.distribution.messages import (
+    Call,
+    Done,
+    GetManifest,
+    Reply,
+    Resolve,
+    Target,
+)
 from cluster.model.local_image import ImageTag
 from cluster.model.service import Platform, Service
 from cluster.state.changes import SetImageTag
 from deploy.demo.registry.images import image_of
+from tests.fakes.registry import failure, scripted
 from tests.unit.client.conftest import Shell
 
 REGISTRY = "registry.example.com"
@@ -28,7 +36,7 @@ FAILURES = [
 
 @dataclass
 class Shop:
-    """The stack `shop`, and the registry of its image in the place of skopeo."""
+    """The stack `shop`, and the registry of its image."""
 
     shell: Shell
     version: str = "1"
@@ -45,22 +53,23 @@ class Shop:
         monkeypatch.chdir(directory)
         monkeypatch.setenv("DOCKER_CONFIG", str(directory))
         shop = cls(shell)
-        monkeypatch.setattr(shell.backend.images, "registry", Registry(shop.skopeo))
+        monkeypatch.setattr(shell.backend.images, "registry", scripted(shop.answer))
         return shop
 
-    async def skopeo(self, call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        del on_line
-        if self.failure:
-            return SkopeoResult(1, b"", self.failure)
-        if self.is_private and REGISTRY.encode() not in call.authfile:
-            return SkopeoResult(1, b"", "unauthorized: authentication required")
-        digest = " ".join(call.arguments).partition("@")[2]
-        if digest in self._served:
-            return SkopeoResult(0, self._served[digest], "")
+    async def answer(self, target: Target, call: Call) -> AsyncGenerator[Reply]:
         image = image_of("nginx", self.version)
         assert image is not None
-        self._served[image.index.digest] = image.index.content
-        return SkopeoResult(0, image.index.content, "")
+        self._served |= {it.digest: it.content for it in (image.index, *image.manifests)}
+        if self.failure:
+            yield failure(self.failure)
+        elif self.is_private and not target.credentials:
+            yield failure("unauthorized: authentication required")
+        elif isinstance(call, Resolve):
+            yield Done(target.reference.digest or image.index.digest)
+        elif isinstance(call, GetManifest):
+            yield Done(call.digest, self._served.get(call.digest, b""))
+        else:
+            yield failure("blob unknown")
 
     async def deploy(self, options: str = "", code: int = 0) -> str:
         document = {"services": self.services, "volumes": {"data": None}}

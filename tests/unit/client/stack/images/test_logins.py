@@ -304,13 +304,18 @@ def test_malformed_login_fails_only_its_registry(laptop: Laptop, auth: str) -> N
         ('{\n"auths" "hush"}', "config.json: Expecting ':' delimiter: line 2"),
         ('["hush"]', "config.json: expected a JSON object"),
         ("{\0}\0", "save it as UTF-8"),
-        ({"auths": {REGISTRY: {"registrytoken": SECRET}}}, "ignored the registrytoken"),
     ],
 )
 def test_unusable_file_is_reported(laptop: Laptop, content: object, warning: str) -> None:
     laptop.write(content)
     assert laptop.pull() == ANONYMOUS
     assert warning in laptop.output
+
+
+def test_registry_token_is_sent(laptop: Laptop) -> None:
+    laptop.write({"auths": {REGISTRY: {"registrytoken": SECRET}}})
+    laptop.run("image", "pull", IMAGE)
+    assert read_auth_untrusted(laptop.headers.pop()).registrytoken == SECRET
 
 
 @pytest.mark.parametrize("content", ["", "\n", "\ufeff{}\r\n", '{"auths": null}'])

@@ -1,34 +1,46 @@
-"""skopeo's confinement while it talks to a registry, and the checks of its output."""
+"""The confinement of the registry client, its TLS settings, and the checks of its replies."""
 
 import asyncio
-import contextlib
 import os
 import socket
 import ssl
 import subprocess
 import sys
 from base64 import b64encode
-from collections.abc import Callable, Generator
+from collections.abc import AsyncGenerator, Generator
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
+from msgspec.structs import replace
 
 from cluster.aio.storage import StorageGuard
-from cluster.formats.images.image import ImageError
+from cluster.formats.images.image import ImageError, SilentRegistryError
+from cluster.formats.images.manifest import MANIFEST_BYTES_MAX
 from cluster.formats.images.reference import parse_reference
-from cluster.images import skopeo
+from cluster.images.distribution import channel
+from cluster.images.distribution.host_settings import REGISTRIES_CONF, read_settings
+from cluster.images.distribution.messages import (
+    Call,
+    Data,
+    Done,
+    GetBlobs,
+    GetManifest,
+    Reply,
+    Resolve,
+    Settings,
+    Target,
+)
+from cluster.images.distribution.sandbox import USER_ID
 from cluster.images.registry import Registry
-from cluster.images.sandbox import USER_ID
-from cluster.images.skopeo import OnLine, SkopeoCall, SkopeoResult
 from cluster.images.store import ImageStore
 from deploy.demo.registry.packing import Blob, Entry, layer, pack
-from deploy.demo.registry.server import PASSWORD
+from deploy.demo.registry.server import PASSWORD, write_registries_conf
 from deploy.demo.registry.server import Registry as LoopbackRegistry
+from tests.fakes.registry import failure, scripted, tampered
 from tests.support.disks import SECOND_DISK, private_event_loop, second_disk
 from tests.support.prerequisites import IMAGES, USER_NAMESPACES, program, requires
 from tests.unit.api.caller import auth
@@ -57,18 +69,14 @@ def listener() -> Generator[socket.socket]:
         pytest.param(("unshare", "-Ur"), 0, marks=requires(USER_NAMESPACES), id="one ID"),
     ],
 )
-def test_skopeo_is_confined_during_a_pull(
+def test_client_is_confined_during_a_pull(
     listener: socket.socket, tmp_path: Path, prefix: tuple[str, ...], user: int
 ) -> None:
     """The pull goes through a proxy that never responds."""
     (tmp_path / "canary").touch()
     environment = {**os.environ, "CANARY": "1", "NO_PROXY": "", "no_proxy": ""}
     environment["HTTPS_PROXY"] = f"http://127.0.0.1:{listener.getsockname()[1]}"
-    environment.pop(skopeo.REGISTRIES_CONF, None)
-    (certificates := tmp_path.with_name(f"{tmp_path.name}-certs")).mkdir()
-    key = "-----BEGIN EC PRIVATE KEY-----\nc2VjcmV0\n-----END EC PRIVATE KEY-----"
-    (certificates / "site.pem").write_text(f"before {key} after")
-    environment["SSL_CERT_DIR"] = str(certificates)
+    environment.pop(REGISTRIES_CONF, None)
     image = f"registry.test/app@sha256:{'a' * 64}"
     command = [*prefix, sys.executable, "-c", PULL, str(tmp_path / "images"), image]
     with subprocess.Popen(command, stdin=subprocess.PIPE, env=environment, text=True) as daemon:
@@ -79,7 +87,7 @@ def test_skopeo_is_confined_during_a_pull(
             with listener.accept()[0] as connection:
                 assert connection.recv(100).startswith(b"CONNECT registry.test:443")
                 children = psutil.Process(daemon.pid).children(recursive=True)
-                (process,) = (it for it in children if it.name() == "skopeo")
+                (process,) = (it for it in children if not it.children())
                 status = Path(f"/proc/{process.pid}/status").read_text().splitlines()
                 root = Path(f"/proc/{process.pid}/root")
                 assert {*process.uids(), *process.gids()} == {user}
@@ -87,20 +95,20 @@ def test_skopeo_is_confined_during_a_pull(
                 for hidden in (tmp_path, "/etc/passwd", "/proc", "/run", "/dev"):
                     assert not Path(f"{root}{hidden}").exists()
                 assert (root / "etc/hosts").read_text() == Path("/etc/hosts").read_text()
-                assert Path(f"{root}{certificates}/site.pem").read_text() == "before  after"
+                assert [it.name for it in root.iterdir()] == ["etc"]
                 assert "CANARY" not in process.environ()
                 for secret in (PASSWORD, b64encode(f"me:{PASSWORD}".encode()).decode()):
                     assert secret not in str([(it.cmdline(), it.environ()) for it in children])
                 daemon.kill()
                 connection.settimeout(60)
-                while connection.recv(4096):  # skopeo ends with the daemon
+                while connection.recv(4096):  # the client ends with the daemon
                     pass
         finally:
             daemon.kill()
 
 
 @requires(program("openssl"))
-async def test_skopeo_reads_the_ca_and_private_client_key_of_a_registry(
+async def test_client_reads_the_ca_and_private_client_key_of_a_registry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def respond(_request: web.BaseRequest) -> web.Response:
@@ -124,96 +132,116 @@ async def test_skopeo_reads_the_ca_and_private_client_key_of_a_registry(
     for path in (certificate, key):
         (directory / path.name).symlink_to(path)
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
-    call = SkopeoCall("inspect", ["--raw", f"docker://{address}/nginx:1"])
-    result = await skopeo.run(call, lambda _: None)
-    await server.close()
-    assert result.code == 0, result.error
+    (tmp_path / "site.pem").write_bytes(key.read_bytes() + certificate.read_bytes())
+    name = parse_reference(f"{address}/nginx:1")
+
+    async def verifying(target: Target, storage: None) -> Settings:
+        """Unlike a real one, a registry on loopback is insecure."""
+        found = await read_settings(target, storage)
+        assert not any(b"PRIVATE" in it for it in found.authorities)
+        return replace(found, endpoints=(replace(found.endpoints[0], is_insecure=False),))
+
+    monkeypatch.setattr(channel, "read_settings", verifying)
+    async with server:
+        with pytest.raises(ImageError, match=r"self-signed.* /etc/docker/certs.d/"):
+            await Registry().digest(name)
+        with monkeypatch.context() as patch:
+            patch.setenv("SSL_CERT_FILE", str(tmp_path / "site.pem"))
+            assert await Registry().digest(name)
+        (directory / "ca.crt").symlink_to(certificate)
+        assert await Registry().digest(name)
 
 
-def tampering(directory: Path, change: Callable[[SkopeoCall, Path], object]) -> ImageStore:
-    """Return a store whose skopeo calls `change` with its output directory after each copy."""
-
-    async def run(call: SkopeoCall, on_line: OnLine) -> SkopeoResult:
-        lines: list[str] = []
-        result = await skopeo.run(call, lines.append)
-        if call.verb == "copy":
-            try:
-                change(call, Path(call.access.output))
-            finally:
-                for line in lines:  # the store reads a layer as soon as skopeo has named it
-                    on_line(line)
-        return result
-
-    return ImageStore(directory, Registry(run))
-
-
-@pytest.mark.parametrize("attack", ["symlink", "fifo", "content", "other image", "zstd symlink"])
-async def test_forged_output_of_skopeo_is_rejected(
-    image_store: ImageStore, registry: LoopbackRegistry, tmp_path: Path, attack: str
+async def test_slow_registry_is_not_silent_after_its_first_response(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest = compressed(HONEST, "+zstd")
-    registry.images["forged/output:1"] = image = pack([honest], {}, is_docker=False)
-    registry.manifest("forged/output", "1")
-    other = pack([layer([Entry("other")])], {}, is_docker=False)
+    is_silent = True
 
-    def change(call: SkopeoCall, output: Path) -> None:
-        blobs = output / "blobs/sha256"
-        if attack == "other image":
-            for blob in (*other.manifests, *other.blobs):
-                (blobs / blob.digest[7:]).write_bytes(blob.content)
-            index = {"manifests": [other.manifests[0].descriptor()]}
-            (output / "index.json").write_bytes(msgspec.json.encode(index))
-        elif call.access.has_network != (attack == "zstd symlink"):
-            path = blobs / Blob(honest.blob).digest[7:]
-            path = path if call.access.has_network else output / honest.diff_id[7:]
-            outside = path.rename(tmp_path / "outside")
-            if attack == "content":
-                path.write_bytes(b"forged")
-            else:
-                os.mkfifo(path) if attack == "fifo" else path.symlink_to(outside)
+    async def respond(request: web.BaseRequest) -> web.Response:
+        await asyncio.sleep(60 if is_silent else 1.2 * (request.method == "HEAD"))
+        return web.Response(headers={"Docker-Content-Digest": Blob(b"").digest})
 
-    store = tampering(image_store.directory, change)
-    with pytest.raises(ImageError, match=r"symbolic links|regular file|has digest|another image"):
-        await store.ensure(f"forged/output@{image.index.digest}")
+    monkeypatch.setattr("cluster.images.registry.STILL_SILENT_S", 1.0)
+    async with RawTestServer(respond) as server:
+        write_registries_conf(tmp_path / "conf", server.make_url("/").authority)
+        monkeypatch.setenv(REGISTRIES_CONF, str(tmp_path / "conf"))
+        client, name = Registry(), parse_reference("nginx")
+        with monkeypatch.context() as patch:
+            patch.setattr("cluster.images.registry.SILENT_S", 0.1)
+            with pytest.raises(SilentRegistryError, match=r"timed out: .* does not respond"):
+                await client.digest(name, has_alternative=True)
+        is_silent = False
+        assert await client.digest(name, has_alternative=True)
+
+
+@pytest.mark.parametrize(
+    ("attack", "error"),
+    [
+        ("content", "has digest"),
+        ("endless", "expected at most"),
+        ("unlisted", "an unexpected blob"),
+        ("omitted", "a blob is missing"),
+        ("other digest", "another image"),
+        ("other manifest", "does not match its digest"),
+        ("large manifest", "expected at most"),
+    ],
+)
+async def test_forged_reply_of_the_client_is_rejected(
+    tmp_path: Path, attack: str, error: str
+) -> None:
+    image = pack([compressed(HONEST)], {}, is_docker=False)
+    other = pack([layer([Entry("other")])], {}, is_docker=False).manifests[0]
+    blobs = {it.digest: it.content for it in image.blobs}
+    forged = {"other manifest": other.content, "large manifest": bytes(MANIFEST_BYTES_MAX + 1)}
+
+    async def script(target: Target, call: Call) -> AsyncGenerator[Reply]:
+        if isinstance(call, Resolve):
+            yield Done(other.digest if attack == "other digest" else target.reference.digest)
+        elif isinstance(call, GetManifest):
+            yield Done(call.digest, forged.get(attack, image.manifests[0].content))
+        elif attack == "unlisted":
+            yield Data(other.digest, other.content)
+        elif attack != "omitted":
+            while attack == "endless":
+                yield Data(call.digests[0], bytes(1000))
+            yield Data(call.digests[0], blobs[call.digests[0]][::-1])
+            yield Data(call.digests[0])
+        yield Done()
+
+    store = ImageStore(tmp_path, scripted(script))
+    with pytest.raises(ImageError, match=error):
+        await store.ensure(f"forged/reply@{image.manifests[0].digest}")
     assert not store.stored()
-    for path in (store.directory / "blobs/sha256").iterdir():
-        assert Blob(path.read_bytes()).digest[7:] == path.name
+    assert not list((store.directory / "blobs/sha256").iterdir())
 
 
-async def test_skopeo_learns_only_which_blobs_of_its_registry_are_stored(
+async def test_only_stored_blobs_of_the_same_registry_are_reused(
     image_store: ImageStore, registry: LoopbackRegistry
 ) -> None:
-    seen: dict[str, int] = {}
-
-    def look(_call: SkopeoCall, output: Path) -> None:
-        seen.update((it.name, it.stat().st_size) for it in (output / "blobs/sha256").iterdir())
-
-    store = tampering(image_store.directory, look)
     layers = [layer([Entry(name)]) for name in ("private", "base", "top")]
-    private, base, top = (Blob(it.blob).digest[7:] for it in layers)
     images = {f"{registry.address}/own/a": layers[:2], "own/b": layers[1:2], "own/c": layers[1:]}
     for name, used in images.items():
         path = parse_reference(name).path
         registry.images[f"{path}:1"] = image = pack(used, {}, is_docker=False)
         registry.manifest(path, "1")
-        seen.clear()
-        await store.ensure(f"{name}@{image.manifests[0].digest}")
-    assert private not in seen
-    assert seen[base] == 0 < seen[top]
+        await image_store.ensure(f"{name}@{image.manifests[0].digest}")
+    base = Blob(layers[1].blob).digest
+    assert [it.split()[1] for it in registry.requests if base in it] == ["own/a", "own/b"]
 
 
 async def test_failed_pull_keeps_its_complete_layers(
     image_store: ImageStore, registry: LoopbackRegistry
 ) -> None:
-    def fail(_call: SkopeoCall, _output: Path) -> None:
-        raise ImageError("connection lost")
+    async def fail(call: Call, reply: Reply) -> AsyncGenerator[Reply]:
+        is_end = isinstance(call, GetBlobs) and isinstance(reply, Done)
+        yield failure("connection lost") if is_end else reply
 
     only = layer([Entry("kept")])
     registry.images["resumed/pull:1"] = image = pack([only], {}, is_docker=False)
     registry.manifest("resumed/pull", "1")
-    with contextlib.suppress(ImageError):
-        await tampering(image_store.directory, fail).ensure(f"resumed/pull@{image.index.digest}")
+    store = ImageStore(image_store.directory, tampered(fail))
+    with pytest.raises(ImageError, match="connection lost"):
+        await store.ensure(f"resumed/pull@{image.index.digest}")
     assert image_store.blob(Blob(only.blob).digest).read_bytes() == only.blob
 
 
@@ -226,7 +254,7 @@ def test_hung_certificates_of_one_registry_do_not_block_another(
     certificates.mkdir(parents=True)
     (certificates / "127.0.0.1:1").symlink_to(tmp_path / "nas/certificates")
     storage = StorageGuard(image_store.directory, probe_timeout_s=0.5)
-    client = Registry(partial(skopeo.run, storage=storage))
+    client = Registry(partial(channel.connect, storage=storage))
     with (
         private_event_loop() as runner,
         second_disk(tmp_path / "nas", is_remote=True) as disk,
@@ -234,16 +262,16 @@ def test_hung_certificates_of_one_registry_do_not_block_another(
     ):
         assert runner.run(client.digest(parse_reference("nginx")))
         with pytest.raises(ImageError, match=f"at {disk.path} does not respond"):
-            runner.run(client.digest(parse_reference("missing/image")))
+            runner.run(client.digest(parse_reference("127.0.0.1:1/web")))
 
 
 @requires(SECOND_DISK)
-@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", skopeo.REGISTRIES_CONF])
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", REGISTRIES_CONF])
 def test_hung_configuration_fails_a_request_with_its_mount_point(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
     monkeypatch.setenv(variable, str(tmp_path / "nas/file"))
-    client = Registry(partial(skopeo.run, storage=StorageGuard(tmp_path, probe_timeout_s=0.5)))
+    client = Registry(partial(channel.connect, storage=StorageGuard(tmp_path, probe_timeout_s=0.5)))
     with (
         private_event_loop() as runner,
         second_disk(tmp_path / "nas", is_remote=True) as disk,

@@ -1,0 +1,310 @@
+"""Sends HTTP requests to one registry or mirror: TLS, proxies, authentication and redirects.
+
+Invariants: a token goes only to the endpoint's own origin. A login goes only to the registry that
+it belongs to, and to the token server which that registry names.
+
+Source: the token authentication and OAuth 2 specifications of github.com/distribution/distribution.
+"""
+
+import asyncio
+import base64
+import os
+import ssl
+from collections.abc import AsyncGenerator, Generator, Mapping
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from http import HTTPStatus
+
+import aiohttp
+from yarl import URL
+
+from cluster.formats.images.manifest import MANIFEST_BYTES_MAX
+from cluster.formats.images.reference import HUB, registry_domain
+from cluster.images.distribution.messages import Cause, Credentials, Endpoint, Purpose, Settings
+from cluster.images.distribution.responses import (
+    RequestError,
+    read_challenges_untrusted,
+    read_error_untrusted,
+    read_token_untrusted,
+)
+from cluster.images.distribution.routing import proxy_for
+from dataplane.memfd import memfd_create
+
+REDIRECTS_MAX = 10
+_REDIRECTS = (301, 302, 303, 307, 308)
+_ERROR_BYTES_MAX = 64 * 1024
+_HUB_HOST = "registry-1.docker.io"
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """An HTTP request that can be sent again."""
+
+    method: str
+    url: URL
+    headers: Mapping[str, str] = field(default_factory=dict)
+    body: object = None
+    is_transfer: bool = False
+    """Whether it carries a blob. The caller then limits the time."""
+
+
+class Transport:
+    """The connection to one endpoint. Methods raise `RequestError`."""
+
+    def __init__(self, settings: Settings, endpoint: Endpoint) -> None:
+        """Load the endpoint's client keys, which needs /proc."""
+        self.endpoint = endpoint
+        self._settings = settings
+        domain = endpoint.reference.domain
+        is_own = registry_domain(domain) == registry_domain(settings.target.reference.domain)
+        self._credentials = settings.target.credentials if is_own else Credentials()
+        self._host = _HUB_HOST if domain == HUB else domain
+        self._origin: URL | None = None
+        self._authorization = ""
+        self._has_responded = False
+        self._is_plain = False
+        """Whether the endpoint is insecure, and has responded only without TLS."""
+        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._key_error = ""
+        for content in endpoint.client_keys:
+            with os.fdopen(memfd_create("key"), "wb", buffering=0) as file:
+                file.write(content)
+                try:
+                    self._context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+                except ssl.SSLError as error:
+                    self._key_error = f"invalid client certificate in certs.d/{domain}: {error}"
+
+    async def url(self, path: str) -> URL:
+        """Return the URL of a path below /v2/. The first call finds the scheme, and logs in."""
+        if self._key_error:
+            raise RequestError(Cause.OTHER, self._key_error)
+        if self._origin is None:
+            self._origin = await self._find_origin()
+        return self._origin.with_path(f"/v2/{path}")
+
+    @asynccontextmanager
+    async def open(self, request: Request) -> AsyncGenerator[aiohttp.ClientResponse]:
+        """Yield the successful response to a request. An expired token is replaced once."""
+        for is_last in (False, True):
+            async with self._follow(request, self._origin, self._authorization) as response:
+                is_own = response.url.origin() == self._origin
+                if response.status < HTTPStatus.MULTIPLE_CHOICES:
+                    yield response
+                    return
+                error = await _error_of(response)
+            if not is_own and error.cause is not Cause.LIMITED:  # a CDN does not judge logins
+                text = f"{response.url.host} responded with HTTP status {response.status}"
+                raise RequestError(Cause.OTHER, text, error.retry_after_s)
+            if error.cause is not Cause.UNAUTHORIZED or is_last or not await self._log_in(response):
+                raise error
+
+    async def _find_origin(self) -> URL:
+        with _translated(self._host, is_retried=False):
+            secure, plain = URL(f"https://{self._host}"), URL(f"http://{self._host}")
+        if not self._is_plain:
+            try:
+                return await self._ping(secure)
+            except RequestError as error:
+                is_port_silent = error.cause is Cause.SILENT and secure.port == plain.port
+                if self._has_responded or is_port_silent or not self.endpoint.is_insecure:
+                    raise
+        try:
+            return await self._ping(plain)
+        finally:
+            self._is_plain = self._has_responded
+
+    async def _ping(self, origin: URL) -> URL:
+        """Answer the challenge of /v2/. Without a login, some registries hide a private image."""
+        async with self._follow(Request("GET", origin.with_path("/v2/")), origin, "") as response:
+            error = await _error_of(response)
+        if error.cause is Cause.UNAUTHORIZED:
+            await self._log_in(response)
+        elif error.retry_after_s is not None:
+            raise error
+        return origin
+
+    async def _log_in(self, rejection: aiohttp.ClientResponse) -> bool:
+        """Answer a challenge, and return whether a request is worth another attempt."""
+        header = ", ".join(rejection.headers.getall("WWW-Authenticate", ()))
+        challenges, login = read_challenges_untrusted(header), self._credentials
+        if "bearer" in challenges:
+            if challenges["bearer"].get("error") == "insufficient_scope" and self._authorization:
+                return False
+            token = login.registrytoken or await self._request_token(challenges["bearer"])
+            self._authorization = f"Bearer {token}"
+            return True
+        if "basic" in challenges and login.username and not self._authorization:
+            self._authorization = _basic(login)
+            return True
+        return False
+
+    async def _request_token(self, challenge: Mapping[str, str]) -> str:
+        login, purpose = self._credentials, self._settings.target.purpose
+        with _translated(self._host, is_retried=False):
+            realm = URL(challenge.get("realm", ""))
+            origin = realm.origin()
+        if login and realm.scheme != "https" and not self.endpoint.is_insecure:
+            raise RequestError(
+                Cause.OTHER,
+                f"refusing to send the login to the token server {origin} without TLS. To allow "
+                "it, set `insecure = true` for the registry in registries.conf",
+            )
+        fields = {"service": challenge["service"]} if "service" in challenge else {}
+        if purpose is not Purpose.LOGIN:
+            actions = "pull" if purpose is Purpose.PULL else "pull,push"
+            fields["scope"] = f"repository:{self.endpoint.reference.path}:{actions}"
+        authorization = ""
+        if login.identitytoken:
+            grant = {"grant_type": "refresh_token", "refresh_token": login.identitytoken}
+            request = Request("POST", realm, body={**fields, **grant, "client_id": "hivewire"})
+        elif login.username:
+            request = Request("GET", realm.update_query({**fields, "account": login.username}))
+            authorization = _basic(login)
+        else:
+            request = Request("GET", realm.update_query(fields))
+        async with self._follow(request, origin, authorization) as response:
+            if response.status == HTTPStatus.OK:
+                return read_token_untrusted(await read_document(response))
+            error = await _error_of(response)
+        if login.identitytoken and error.status == HTTPStatus.BAD_REQUEST:  # RFC 6749, 5.2
+            error.cause = Cause.UNAUTHORIZED
+        raise error
+
+    @asynccontextmanager
+    async def _follow(
+        self, request: Request, origin: URL | None, authorization: str
+    ) -> AsyncGenerator[aiohttp.ClientResponse]:
+        """Yield the response after any redirects. Only `origin` gets the `authorization`."""
+        target = self._settings.target
+        for _ in range(REDIRECTS_MAX):
+            limit_s = target.response_s if self._has_responded else target.first_response_s
+            with _translated(request.url.host or "", is_retried=self._has_responded):
+                is_own = request.url.origin() == origin
+                async with (
+                    asyncio.timeout(None if request.is_transfer else limit_s) as timeout,
+                    self._send(request, authorization if is_own else "") as response,
+                ):
+                    self._has_responded = True
+                    if not request.is_transfer:
+                        timeout.reschedule(asyncio.get_running_loop().time() + target.response_s)
+                    if response.status not in _REDIRECTS:
+                        yield response
+                        return
+                    request = replace(request, url=location_of(response))
+                    if isinstance(request.body, dict) and request.url.origin() != origin:
+                        raise RequestError(Cause.OTHER, "the token server redirects to another")
+        raise RequestError(Cause.OTHER, f"stopped after {REDIRECTS_MAX} redirects")
+
+    @asynccontextmanager
+    async def _send(
+        self, request: Request, authorization: str
+    ) -> AsyncGenerator[aiohttp.ClientResponse]:
+        url = request.url
+        proxy = proxy_for(self._settings.proxies, url.scheme, url.host or "", url.port or 0)
+        if proxy and URL(proxy).scheme not in ("http", "https"):
+            text = f"unsupported {url.scheme.upper()}_PROXY: expected an http:// or https:// URL"
+            raise RequestError(Cause.OTHER, text)
+        async with self._session.request(
+            request.method,
+            url,
+            headers={
+                **request.headers,
+                **({"Authorization": authorization} if authorization else {}),
+            },
+            data=request.body,
+            allow_redirects=False,
+            proxy=proxy,
+        ) as response:
+            yield response
+
+    @cached_property
+    def _session(self) -> aiohttp.ClientSession:
+        context = self._context
+        if self.endpoint.is_insecure:
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
+        else:
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go
+            for certificate in (*self._settings.authorities, *self.endpoint.authorities):
+                with suppress(ssl.SSLError, ValueError):  # Go skips an invalid one too
+                    context.load_verify_locations(cadata=certificate.decode("ascii"))
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=context, resolver=aiohttp.ThreadedResolver()),
+            headers={"User-Agent": "hivewire", "Accept-Encoding": "identity"},
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(connect=self._settings.target.response_s),
+            auto_decompress=False,
+            read_bufsize=512 * 1024,
+            max_field_size=_ERROR_BYTES_MAX,  # signed URLs are long
+        )
+
+
+def location_of(response: aiohttp.ClientResponse) -> URL:
+    """Return the `Location` of a response as it is, because it may be signed."""
+    return response.url.join(URL(response.headers.get("Location", ""), encoded=True))
+
+
+async def read_document(response: aiohttp.ClientResponse) -> bytes:
+    """Return a manifest or a token response, or raise `RequestError` if it is too large."""
+    content = await _read_start(response, MANIFEST_BYTES_MAX + 1)
+    if len(content) > MANIFEST_BYTES_MAX:
+        text = f"the response is too large: expected at most {MANIFEST_BYTES_MAX} bytes"
+        raise RequestError(Cause.OTHER, text)
+    return content
+
+
+async def _read_start(response: aiohttp.ClientResponse, size_bytes: int) -> bytes:
+    try:
+        return await response.content.readexactly(size_bytes)
+    except asyncio.IncompleteReadError as shorter:
+        return shorter.partial
+
+
+async def _error_of(response: aiohttp.ClientResponse) -> RequestError:
+    body = await _read_start(response, _ERROR_BYTES_MAX)
+    return read_error_untrusted(response.status, response.headers, body)
+
+
+def _basic(login: Credentials) -> str:
+    return f"Basic {base64.b64encode(f'{login.username}:{login.password}'.encode()).decode()}"
+
+
+@contextmanager
+def _translated(host: str, *, is_retried: bool) -> Generator[None]:
+    """Convert aiohttp's errors. Some of their messages would show a signed URL or a proxy's login.
+
+    Args:
+        is_retried: Whether a failure to connect is transient, because the server has responded.
+    """
+    try:
+        yield
+    except TimeoutError:
+        raise RequestError(Cause.SILENT, f"{host} does not respond") from None
+    except aiohttp.ClientConnectorCertificateError as error:
+        reason = getattr(error.certificate_error, "verify_message", "")
+        raise RequestError(
+            Cause.OTHER,
+            f"failed to verify the certificate of {error.host}: {reason}. For a private CA, put "
+            "its certificate in /etc/docker/certs.d/REGISTRY/ca.crt on each node",
+        ) from None
+    except aiohttp.ClientSSLError as error:
+        raise RequestError(
+            Cause.OTHER,
+            f"TLS handshake with {error.host} failed: {error.os_error}. For a registry without "
+            "TLS, set `insecure = true` in /etc/containers/registries.conf on each node",
+        ) from None
+    except aiohttp.ClientConnectorError as error:
+        number = error.os_error.errno or 0
+        reason = os.strerror(number) if number > 0 else error.os_error.strerror or "connection lost"
+        is_transient = is_retried or isinstance(error.os_error, ConnectionResetError)
+        text = f"failed to connect to {error.host}:{error.port}: {reason.lower()}"
+        raise RequestError(Cause.OTHER, text, 0 if is_transient else None) from None
+    except aiohttp.ClientHttpProxyError as error:
+        text = f"the proxy refuses to connect to {host}: HTTP status {error.status}"
+        delay_s = read_error_untrusted(error.status, {}, b"").retry_after_s
+        raise RequestError(Cause.OTHER, text, delay_s) from None
+    except aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, OSError:
+        raise RequestError(Cause.OTHER, f"the connection to {host} was lost", 0) from None
+    except aiohttp.ClientError, ValueError:
+        raise RequestError(Cause.OTHER, f"invalid response or URL of {host}") from None
