@@ -35,7 +35,7 @@ def main() -> None:
         registry = _speed(lab, "registry", name, size_mb)
         lab["m1"].docker(f"service create -d --name source --constraint node.hostname==w1 {name}")
         lab["m1"].wait_running("source", 1)
-        # The registry now responds with 404 at once, whereas skopeo retries a refused connection.
+        # The registry now responds with 404 at once.
         blobs, lab.registry.blobs = lab.registry.blobs, {}
         worker = _speed(lab, "worker", name, size_mb)
         lab.registry.blobs = blobs

@@ -25,10 +25,10 @@ from cluster.control.standalone.guests import StandaloneRequest, decide
 from cluster.control.volumes.removal import RemovalPermit, VolumeRemoval, decide_removal
 from cluster.dispatch.http_client import StreamedResponse
 from cluster.formats.pki.tokens import new_token
-from cluster.images import skopeo
+from cluster.images import relay as registry_relay
+from cluster.images.distribution import channel
 from cluster.images.eviction import evict_unused
 from cluster.images.registry import Registry
-from cluster.images.relay import Relay
 from cluster.images.store import ImageStore
 from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
@@ -422,4 +422,6 @@ class Node:
 
 
 def _registry(relay: Path | None, storage: StorageGuard) -> Registry:
-    return Registry(partial(skopeo.run, storage=storage) if relay is None else Relay(relay))
+    if relay is None:
+        return Registry(partial(channel.connect, storage=storage))
+    return Registry(partial(registry_relay.connect, relay))

@@ -2,7 +2,6 @@
 
 import shutil
 
-from cluster.images import skopeo
 from cluster.model.node import Feature
 from cluster.runtime.cgroups import Cgroups
 from cluster.runtime.container import RUNTIME
@@ -13,11 +12,10 @@ _UNPRIVILEGED_UID = 1000
 
 
 def missing_programs() -> list[str]:
-    """Return a warning if crun or skopeo is not installed, or an empty list if both are."""
-    missing = [name for name in (RUNTIME, skopeo.PROGRAM) if shutil.which(name) is None]
-    if not missing:
+    """Return a warning if crun is not installed, or an empty list if it is."""
+    if shutil.which(RUNTIME):
         return []
-    text = f"this node cannot run container images: {' and '.join(missing)} missing"
+    text = f"this node cannot run container images: {RUNTIME} missing"
     return [f"{text} (install the package of that name, then restart the daemon)"]
 
 

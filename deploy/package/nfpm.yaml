@@ -36,7 +36,7 @@ overrides:
   deb:
     # The version of nftables is Debian 12's, the oldest that is tested.
     depends: [libc6 (>= 2.28), libgcc-s1, libstdc++6, libnftables1 (>= 1.0.6), libseccomp2, iproute2, util-linux]
-    recommends: [apparmor, ca-certificates, crun, haproxy, skopeo, tini, uidmap, passt]
+    recommends: [apparmor, ca-certificates, crun, haproxy, tini, uidmap, passt]
   rpm:
     depends:
       - libc.so.6(GLIBC_2.28)(64bit)
@@ -46,4 +46,4 @@ overrides:
       - libseccomp.so.2()(64bit)
       - iproute
       - util-linux
-    recommends: [ca-certificates, catatonit, crun, haproxy, skopeo, passt]
+    recommends: [ca-certificates, catatonit, crun, haproxy, passt]

@@ -16,7 +16,6 @@ EXCEPTIONS = {
     # The messages of other programs and libraries, where they are called.
     "cluster.client.compose.tree": "read",
     "cluster.client.stack.images.logins": "_ask_helper",
-    "cluster.images.error_messages": "_registry_message check_disk_full explain",
     "cluster.images.transfer.archive": "_explain",
     "cluster.formats.images.tar_file": "_archive_errors",
     "cluster.runtime.shim.bundle": "_translated",

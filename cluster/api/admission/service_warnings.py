@@ -109,7 +109,7 @@ def _images(spec: ServiceSpec, nodes: Sequence[Node]) -> list[str]:
     if _can_run(Feature.IMAGES, spec, nodes):
         return []
     where = abbreviated([node_name(node) for node in nodes])
-    text = "no node can run container images: install the packages crun and skopeo on"
+    text = "no node can run container images: install the package crun on"
     return [f"{text} {where} and restart the daemon. The tasks stay pending until then"]
 
 

@@ -86,7 +86,7 @@ def _rows(item: JsonObject, *, is_full: bool) -> list[dict[str, str]]:
 def pull(*, name: str) -> None:
     """Download an image from a registry.
 
-    Uses the credentials that `docker login` or `skopeo login` has saved on this computer.
+    Uses the credentials that `docker login` or `podman login` has saved on this computer.
     """
     is_tagged = ":" in name.rpartition("/")[2]
     query = {"fromImage": name if is_tagged else f"{name}:latest"}
@@ -140,7 +140,7 @@ def show_pull(messages: Iterable[JsonObject], draw: DrawBars | None) -> list[str
 def push(*, name: str, all_tags: bool, quiet: bool) -> None:
     """Upload an image from this node to a registry.
 
-    Uses the credentials that `docker login` or `skopeo login` has saved on this computer.
+    Uses the credentials that `docker login` or `podman login` has saved on this computer.
     """
     is_tagged = ":" in name.rpartition("/")[2]
     if is_tagged and all_tags:

@@ -99,7 +99,7 @@ class Filters:
             (_meets_constraints, "scheduling constraints not satisfied on {nodes}"),
             (_has_platform, "unsupported platform on {nodes}"),
             (partial(_has_feature, Feature.USERS), "`--user` not supported on {nodes}"),
-            (partial(_has_feature, Feature.IMAGES), "crun or skopeo not installed on {nodes}"),
+            (partial(_has_feature, Feature.IMAGES), "crun not installed on {nodes}"),
             (self._has_cgroups, "resource limits not supported on {nodes}"),
             (self._has_networks, "networks not supported on {nodes}"),
             (self._has_host_ports, "host-mode port already in use on {nodes}"),

@@ -180,12 +180,10 @@ async def push(
         await in_thread(_stage, store, staging, [entry])
         manifest = await in_thread(store.read_blob, entry.manifest)
         layers = (await in_thread(store.manifest, entry.manifest)).layers
-        # This completes skopeo's `dir:` format.
-        await in_thread((staging.directory / "manifest.json").write_bytes, manifest)
         for layer in layers:
             on_progress(Progress("Preparing", layer))
         await store.registry.push(
-            staging.directory, name, auth, lambda layer: on_progress(Progress("Pushing", layer))
+            staging, manifest, name, auth, lambda layer: on_progress(Progress("Pushing", layer))
         )
     for layer in layers:
         on_progress(Progress("Pushed", layer))

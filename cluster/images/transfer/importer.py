@@ -112,7 +112,7 @@ async def _unpack(
     manifest = await in_thread(store.manifest, image.manifest)
     for digest in (manifest.config, *manifest.layers):
         await in_thread(staging.publish, digest)
-    await store.unpack(image.manifest, staging.directory, on_progress)
+    await store.unpack(image.manifest, on_progress)
     names = [replace(it, digest=it.digest or image.manifest) for it in image.names or (UNNAMED,)]
     references = [(it.pinned, it.digest) for it in names]
     references += [(it.tagged, it.digest) for it in names if it.tag]

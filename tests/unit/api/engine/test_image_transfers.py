@@ -29,7 +29,7 @@ from tests.support.image_archives import (
     oci_entries,
     text_layer,
 )
-from tests.support.prerequisites import IMAGES, requires
+from tests.support.prerequisites import IMAGES, program, requires
 from tests.unit.api.caller import ALICE, Caller
 from tests.unit.polling import wait_until
 
@@ -62,6 +62,7 @@ async def start_upload(api: Caller, *layers: Layer) -> str:
     return f"{UPLOADS}/{(await api.post(UPLOADS, {'Configs': configs}, 201))['ID']}"
 
 
+@requires(program("skopeo"))
 async def test_images_are_loaded_saved_and_loaded_again(
     outside: Caller, image_store: ImageStore, tmp_path: Path
 ) -> None:
