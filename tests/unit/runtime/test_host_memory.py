@@ -60,7 +60,7 @@ async def start_database(harness: Harness, mib: int) -> RunSpec:
     script = f"dd if=/dev/zero bs={mib}M count=1 | (head -c 1 >/dev/null; echo full; sleep 1000)"
     task = await harness.start("container", script, bound_targets=("/data",))
     lines = harness.runtime.logs(task.task_id, follow=True, tail=None, since_ns=0)
-    assert (await anext(lines)).data == b"full\n"
+    assert (await anext(lines))[0].data == b"full\n"
     await lines.aclose()
     return task
 
