@@ -18,6 +18,7 @@ NAMES = (
     "ipv6",
     "containers",
     "pull",
+    "image_load",
     "image_transfer",
     "idle",
     "cli",

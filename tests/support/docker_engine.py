@@ -4,10 +4,14 @@ The Engine keeps its files under `/run`, and ends with the host. It changes neit
 the kernel modules of the machine that runs the tests.
 """
 
+import fcntl
 import os
 import shlex
+import subprocess
+import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import DOCKER, Prerequisite, program
@@ -19,7 +23,7 @@ _START = f"""
 mkdir -p {_ROOT}/bin {_ROOT}/etc; cd {_ROOT}
 ln -sf /bin/false bin/modprobe
 for name in iptables ip6tables; do ln -sf "$(command -v $name-$BACKEND)" bin/$name; done
-echo '{{}}' >daemon.json
+echo "$SETTINGS" >daemon.json
 : >log
 if dockerd --version | grep -q 'version 20'; then  # it would create /etc/docker/key.json
     echo '{{"deprecated-key-path": "{_ROOT}/etc/key.json"}}' >daemon.json
@@ -27,10 +31,40 @@ fi
 mount --rbind -o ro /opt /opt  # containerd would create /opt/containerd
 # With the variable `container`, it loads no AppArmor profile.
 container=test PATH={_ROOT}/bin:$PATH setsid dockerd --config-file daemon.json \
-    --data-root {_ROOT}/data --storage-driver vfs --cgroup-parent / \
+    --data-root {_ROOT}/data --storage-driver $DRIVER --cgroup-parent / \
     --exec-opt native.cgroupdriver=cgroupfs $OPTIONS </dev/null >log 2>&1 &
 echo $! >pid
 """
+RECENT_SUITE = os.environ.get("HIVEWIRE_DOCKER_SUITE", "trixie")
+_DOWNLOAD = """
+mkdir -p lists/partial
+keyring=/usr/share/keyrings/debian-archive-keyring.gpg
+echo "deb [signed-by=$keyring] http://deb.debian.org/debian $1 main" >sources.list
+options="-qq -oDir::State::Lists=$PWD/lists -oDir::State::Status=/dev/null -oDir::Cache=$PWD
+    -oDir::Etc::SourceList=$PWD/sources.list -oDir::Etc::SourceParts=- -oAcquire::Languages=none"
+apt-get $options --error-on=any update
+apt-get $options download docker.io docker-cli docker-buildx containerd
+for package in *.deb; do dpkg-deb --extract $package root; done
+"""
+
+
+def recent_docker() -> Path:
+    """Return a directory with the Engine, CLI and buildx of Debian 13. The first call fetches it.
+
+    Debian 12's Engine has neither buildx nor the containerd image store, and conda-forge has none.
+    """
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hivewire"
+    root = cache / f"docker-{RECENT_SUITE}"
+    cache.mkdir(parents=True, exist_ok=True)
+    with (cache / "docker.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not root.exists():
+            with tempfile.TemporaryDirectory(dir=cache) as scratch:
+                subprocess.run(
+                    ["sh", "-ec", _DOWNLOAD, "sh", RECENT_SUITE], cwd=scratch, check=True
+                )
+                Path(scratch, "root").rename(root)
+    return root
 
 
 @dataclass(frozen=True)
@@ -39,13 +73,21 @@ class DockerEngine:
 
     Attributes:
         run: Runs a shell script as root on that host, and returns its output.
+        root: The result of `recent_docker`, or None for the programs on PATH.
     """
 
     run: Callable[[str], str]
+    root: Path | None = None
 
-    def start(self, options: str = "", *, backend: str = "nft") -> None:
+    def start(
+        self, options: str = "", *, backend: str = "nft", has_containerd_store: bool = False
+    ) -> None:
         """Start `dockerd` with the iptables backend `nft` or `legacy`, and wait for its API."""
-        variables = f"BACKEND={backend} OPTIONS={shlex.quote(options)}"
+        driver, settings = "vfs", "{}"
+        if has_containerd_store:
+            driver, settings = "native", '{"features": {"containerd-snapshotter": true}}'
+        variables = f"BACKEND={backend} OPTIONS={shlex.quote(options)} DRIVER={driver}"
+        variables += f" SETTINGS={shlex.quote(settings)}"
         self._run(f"{variables} unshare --mount sh -ec {shlex.quote(_START)}")
         wait_until("dockerd is ready", lambda: "API listen" in self._log() or not self._is_alive())
         assert self._is_alive(), self._log()
@@ -72,7 +114,8 @@ class DockerEngine:
 
     def _run(self, script: str) -> str:
         # `deploy/setup` unpacks the programs into the virtual environment.
-        return self.run(f"PATH=$PATH:{shlex.quote(os.environ['PATH'])}; {script}")
+        first = shlex.quote(f"{self.root}/usr/sbin:{self.root}/usr/bin:") if self.root else ""
+        return self.run(f"PATH={first}$PATH:{shlex.quote(os.environ['PATH'])}; {script}")
 
     def _log(self) -> str:
         return self.run(f"cat {_ROOT}/log")

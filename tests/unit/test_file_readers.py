@@ -29,7 +29,6 @@ EXCEPTIONS = {
     "connection/ssh_tunnel.py": "read_bytes",
     "plugins/": "sys.stdin.buffer.read",
     "provision/": "open read_bytes read_text",
-    "stack/images/builders.py": "read_text",
 }
 """The calls that each module or package of `cluster.client` may make."""
 

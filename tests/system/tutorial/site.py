@@ -136,6 +136,7 @@ def _workstation(manager: Node, directory: Path) -> dict[str, str]:
     return {
         "PATH": f"{directory}/bin:{sys.prefix}/bin:{os.environ['PATH']}",
         "HOME": str(directory),
+        "HIVEWIRE_BUILDER": "buildah",  # never a Docker Engine of the host that runs the tests
         "BUILDAH_ISOLATION": "chroot",
         "CONTAINERS_STORAGE_CONF": str(directory / "storage.conf"),
         "CONTAINERS_REGISTRIES_CONF": str(manager.log.with_name("registries.conf")),

@@ -1,4 +1,4 @@
-"""Runs the client's own image builder: buildah, podman or docker.
+"""Runs the client's own image builder: docker, buildah or podman.
 
 Invariants: the value of a build secret is never an argument, and `docker build` is never sent to a
 hivewire daemon.
@@ -12,16 +12,21 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from secrets import token_hex
 
 from cluster.client.compose.build import Build, is_remote
 from cluster.client.compose.tree import Problem
 from cluster.client.errors import CliError
 
-BUILDERS = ("buildah", "podman", "docker")
+BUILDERS = ("docker", "buildah", "podman")
 """The supported programs, in order of preference."""
 ENGINE_TIMEOUT_S = 60.0
 """Time for a Docker Engine to report its version."""
 _OUTPUT_LINES_MAX = 40
+_TEMPORARY_NAME = "localhost/hivewire-build"
+_ENGINE_NAMES = "{{.Server.Platform.Name}}{{range .Server.Components}} {{.Name}}{{end}}"
+_DOCKER_FILES = ("Dockerfile", "dockerfile")
+_CONTAINERFILE = "Containerfile"
 _SECRET_VARIABLE = "HIVEWIRE_BUILD_SECRET_{}"  # noqa: S105
 _DOCKER_ENDPOINT = ("DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 _BUILDX_SETTINGS = {
@@ -58,8 +63,8 @@ class Builder:
             yield from self._docker_only_keys(build)
 
     def _has_default(self, build: Build) -> bool:
-        other = "dockerfile" if self.program == "docker" else "Containerfile"
-        return any(Path(build.context, name).is_file() for name in ("Dockerfile", other))
+        names = _DOCKER_FILES if self.program == "docker" else _DOCKER_FILES[:1]
+        return _has_file(build, *names, _CONTAINERFILE)
 
     def _docker_only_keys(self, build: Build) -> Iterator[Problem]:
         at = build.definition.at
@@ -74,8 +79,8 @@ class Builder:
             if len(caches) > 1 or any("=" in cache for cache in caches):
                 yield at(key).problem(f"any value other than one repository {needs_docker}")
 
-    def arguments(self, build: Build, platform: str, directory: Path) -> list[str]:
-        """Return the command that builds an image and writes its ID to `directory/id` (pure).
+    def arguments(self, build: Build, platform: str, directory: Path, tag: str) -> list[str]:
+        """Return the command that builds an image and gives it `tag` besides its own names.
 
         An inline Dockerfile is expected at `directory/Dockerfile`.
         """
@@ -87,10 +92,12 @@ class Builder:
             for n, secret in enumerate(build.secrets)
         ]
         dockerfile = directory / "Dockerfile" if build.dockerfile_inline else build.dockerfile
+        is_containerfile = _has_file(build, _CONTAINERFILE) and not _has_file(build, *_DOCKER_FILES)
+        if is_docker and is_containerfile and not dockerfile:
+            dockerfile = Path(build.context, _CONTAINERFILE)
         options: dict[str, tuple[object, ...]] = {
-            "iidfile": (directory / "id",),
             "platform": (platform,),
-            "tag": (build.image, *build.tags),
+            "tag": (build.image, *build.tags, tag),
             "file": (dockerfile,),
             "target": (build.target,),
             "network": ("" if build.network == "default" else build.network,),
@@ -109,6 +116,8 @@ class Builder:
         # The OCI format would drop HEALTHCHECK and SHELL.
         command = [self.program, "build", *([] if is_docker else ["--layers", "--format=docker"])]
         command += [f"--{name}={it}" for name, values in options.items() for it in values if it]
+        if is_docker and self.environment.get("BUILDX_BUILDER"):
+            command.append("--load")  # another driver than the Engine's keeps the image to itself
         if build.no_cache:
             command.append("--no-cache")
         if build.pull:
@@ -148,16 +157,21 @@ class Builder:
             for n, secret in enumerate(build.secrets)
             if secret.variable
         }
-        self._run(build, self.arguments(build, platform, directory), secrets, quiet=quiet)
-        # Export by ID, because another build may move the tag.
-        image_id = (directory / "id").read_text().strip().removeprefix("sha256:")
+        # Another build may move the image's own tag. Its ID is no alternative: with the containerd
+        # image store, buildx before 0.36 reports one that the Engine cannot find.
+        tag = f"{_TEMPORARY_NAME}:{token_hex(8)}"
+        self._run(build, self.arguments(build, platform, directory, tag), secrets, quiet=quiet)
         archive = directory / "image.tar"
         export = (
-            ["push", "--quiet", image_id, f"docker-archive:{archive}"]
+            ["push", "--quiet", tag, f"docker-archive:{archive}"]
             if self.program == "buildah"
-            else ["save", f"--output={archive}", image_id]
+            else ["save", f"--output={archive}", tag]
         )
-        self._run(build, [self.program, *export], {}, quiet=True)
+        try:
+            self._run(build, [self.program, *export], {}, quiet=True)
+        finally:
+            with suppress(CliError):
+                self._run(build, [self.program, "rmi", tag], {}, quiet=True)
         return archive
 
     def _run(
@@ -177,8 +191,15 @@ class Builder:
             raise CliError("\n".join([*lines, f"failed to build {build.image}: {reason}"]))
 
 
+def _has_file(build: Build, *names: str) -> bool:
+    return any(Path(build.context, name).is_file() for name in names)
+
+
 def find_builder(name: str, cluster_host: str) -> Builder:
     """Return the builder `name`, or the first usable one if `name` is `auto`.
+
+    `docker` is usable if an Engine answers. It comes last without buildx, whose absence leaves a
+    builder with fewer features than the others, or if that Engine is Podman's imitation.
 
     Args:
         name: One of `BUILDERS`, or `auto`.
@@ -189,11 +210,14 @@ def find_builder(name: str, cluster_host: str) -> Builder:
     """
     candidates = BUILDERS if name == "auto" else (name,)
     installed = [program for program in candidates if shutil.which(program)]
-    if installed and installed[0] != "docker":
-        return Builder(installed[0], dict(os.environ))
-    for environment in _docker_environments(cluster_host) if installed else ():
-        if _reaches_docker_engine(environment):
-            return Builder("docker", {**environment, **_BUILDX_SETTINGS})
+    others = [program for program in installed if program != "docker"]
+    if "docker" in installed and (not others or _ask_docker(os.environ, "buildx", "version")):
+        for environment in _docker_environments(cluster_host):
+            engine = _ask_docker(environment, "version", f"--format={_ENGINE_NAMES}")
+            if engine and b"hivewire" not in engine and not (others and b"Podman" in engine):
+                return Builder("docker", {**environment, **_BUILDX_SETTINGS})
+    if others:
+        return Builder(others[0], dict(os.environ))
     reason = "docker cannot reach a Docker Engine" if installed else "no builder is installed"
     raise CliError(
         f"failed to build images: {reason} (tried {', '.join(candidates)}). Install buildah, "
@@ -210,15 +234,16 @@ def _docker_environments(cluster_host: str) -> Iterator[dict[str, str]]:
     yield {**plain, "DOCKER_CONTEXT": "default"}
 
 
-def _reaches_docker_engine(environment: Mapping[str, str]) -> bool:
+def _ask_docker(environment: Mapping[str, str], *arguments: str) -> bytes:
+    """Return the output of a `docker` command, or nothing if it fails."""
     with suppress(subprocess.TimeoutExpired):
         done = subprocess.run(
-            ["docker", "version", "--format={{.Server.Platform.Name}}"],
+            ["docker", *arguments],
             env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=ENGINE_TIMEOUT_S,
             check=False,
         )
-        return done.returncode == 0 and b"hivewire" not in done.stdout
-    return False
+        return b"" if done.returncode else done.stdout
+    return b""

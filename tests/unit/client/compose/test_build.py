@@ -19,7 +19,7 @@ def build_of(section: str, rest: str = "") -> Build:
 
 
 def options(program: str, build: Build) -> list[str]:
-    return Builder(program, {}).arguments(build, "linux/arm64", Path("/t"))[2:]
+    return Builder(program, {}).arguments(build, "linux/arm64", Path("/t"), "t:1")[2:]
 
 
 def test_every_key_becomes_an_option() -> None:
@@ -30,7 +30,7 @@ def test_every_key_becomes_an_option() -> None:
         ulimits: {nofile: 9}, shm_size: 1k, cache_from: [c], cache_to: [d], no_cache_filter: e,
         tags: ["web:2"], provenance: false}""")
     assert " ".join(options("docker", build)) == (
-        "--iidfile=/t/id --platform=linux/arm64 --tag=shop_web:latest --tag=web:2 "
+        "--platform=linux/arm64 --tag=shop_web:latest --tag=web:2 --tag=t:1 "
         "--file=/s/app/../Dockerfile --target=final --network=host --build-arg=A=1 "
         "--build-arg=SET=1 --label=a=b --build-context=a=/s/a --build-context=b=docker-image://b "
         "--ssh=default --ssh=key=/home/ann/id --add-host=db:192.0.2.1 --ulimit=nofile=9:9 "
@@ -63,7 +63,7 @@ def test_build_secret_reaches_neither_arguments_nor_cluster() -> None:
 
 def test_build_argument_from_the_environment_stays_out_of_the_process_list() -> None:
     build = build_of("{args: [TOKEN, SET=2]}")
-    command = Builder("buildah", VARIABLES).arguments(build, "linux/arm64", Path("/t"))
+    command = Builder("buildah", VARIABLES).arguments(build, "linux/arm64", Path("/t"), "t:1")
     assert {"--build-arg=TOKEN", "--build-arg=SET=2"} < set(command)
 
 
@@ -112,7 +112,9 @@ def test_docker_never_builds_on_hivewire(
     """The three cases are DOCKER_HOST, DOCKER_CONTEXT, and the context of `docker context use`."""
     docker = tmp_path / "docker"
     endpoint = "$DOCKER_HOST/$DOCKER_CONTEXT"
-    docker.write_text(f'#!/bin/sh\n[ "{endpoint}" != {hivewire_at} ] || echo hivewire\n')
+    docker.write_text(
+        f'#!/bin/sh\n[ "{endpoint}" = {hivewire_at} ] && echo hivewire || echo moby\n'
+    )
     docker.chmod(0o755)
     host, _, context = hivewire_at.rpartition("/")
     variables = {"PATH": str(tmp_path), "DOCKER_HOST": host, "DOCKER_CONTEXT": context}
@@ -123,3 +125,37 @@ def test_docker_never_builds_on_hivewire(
     docker.write_text("#!/bin/sh\necho hivewire\n")
     with pytest.raises(CliError, match="cannot reach a Docker Engine"):
         find_builder("auto", "unix:///other")
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("echo Docker Engine", "docker"),
+        ('[ "$1" = buildx ] && echo v0.30', "buildah"),  # no Engine answers
+        ('[ "$1" = version ] && echo Docker Engine', "buildah"),  # only the legacy builder
+        ("echo Podman Engine", "buildah"),
+        ("echo hivewire", "buildah"),
+    ],
+)
+def test_docker_engine_that_answers_is_preferred(
+    script: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "buildah").touch(0o755)
+    (tmp_path / "docker").touch(0o755)
+    (tmp_path / "docker").write_text(f"#!/bin/sh\n{script}\n")
+    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path)})
+    assert find_builder("auto", "unix:///other").program == expected
+
+
+def test_docker_builds_a_project_that_has_only_a_containerfile(tmp_path: Path) -> None:
+    (tmp_path / "Containerfile").touch()
+    build = build_of(str(tmp_path))
+    assert list(Builder("docker", {}).problems(build, {})) == []
+    assert f"--file={tmp_path}/Containerfile" in options("docker", build)
+    (tmp_path / "Dockerfile").touch()
+    assert "--file" not in " ".join(options("docker", build))
+
+
+def test_image_is_loaded_from_a_selected_buildx_builder() -> None:
+    builder = Builder("docker", {"BUILDX_BUILDER": "remote"})
+    assert "--load" in builder.arguments(build_of("."), "linux/arm64", Path("/t"), "t:1")

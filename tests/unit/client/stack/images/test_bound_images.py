@@ -314,6 +314,7 @@ async def test_build_is_a_request(
 
     shop.shell.backend.images = image_store
     (tmp_path / "buildah").touch(0o755)
+    monkeypatch.setenv("HIVEWIRE_BUILDER", "buildah")
     (tmp_path / "Dockerfile").touch()
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(Builder, "build", build)

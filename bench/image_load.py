@@ -1,0 +1,76 @@
+"""CPU time of `hivewire image load` against `docker load`. `stack deploy` uploads the same way.
+
+A figure is the time of the client and of all processes of the node. Both daemons run on the same
+node and disk, take turns, and start each load with an empty store. The Engine is Debian 13's, with
+overlay2. Requires root and the prerequisites of `make test-applications`.
+"""
+
+import random
+import resource
+import statistics
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench.reporting.output import print_line, ratio
+from bench.support.processes import cpu_by_namespace_s, pid_namespace
+from cluster.images.transfer.load import own_architecture
+from deploy.demo.registry.packing import Blob, Entry, archive
+from tests.support.clusters.base import HIVEWIRE, run
+from tests.support.docker_engine import DockerEngine, recent_docker
+from tests.support.image_archives import json_entry
+from tests.system.applications.lab import Node, running_lab
+
+ROUNDS = 3
+LAYER_BYTES = 256 << 20
+
+
+def main() -> None:
+    """Print the median CPU seconds of both sides, for a random layer and one of real programs."""
+    root = recent_docker()
+    programs = [it for it in sorted(root.glob("usr/*bin/*")) if not it.is_symlink()]
+    layers = {
+        "image_load_cpu_s": [Entry("data", random.Random(0).randbytes(LAYER_BYTES))],  # noqa: S311
+        "image_load_programs_cpu_s": [Entry(it.name, it.read_bytes()) for it in programs],
+    }
+    with running_lab(workers=0) as lab, tempfile.TemporaryDirectory() as directory:
+        node, source = lab["m1"], Path(directory, "image.tar")
+        engine = DockerEngine(node.run, root)
+        engine.start(
+            f"--storage-driver overlay2 --data-root {node.data_root.parent}/dockerd "
+            "--bridge none --iptables=false"
+        )
+        print_line(engine.docker("info --format 'dockerd {{.ServerVersion}}, {{.Driver}}'"))
+        ours = (str(HIVEWIRE), "-H", f"unix://{node.socket}")
+        theirs = (f"{root}/usr/bin/docker", "-H", f"unix://{node.path('/run/docker.sock')}")
+        for metric, entries in layers.items():
+            source.write_bytes(_image(entries))
+            rounds = [[_cpu_s(node, it, source) for it in (ours, theirs)] for _ in range(ROUNDS)]
+            shown = ", ".join(f"{own:.2f} s against {peer:.2f} s" for own, peer in rounds)
+            print_line(f"{source.stat().st_size >> 20} MiB: {shown}")
+            ratio(metric, *map(statistics.median, zip(*rounds, strict=True)))
+
+
+def _image(entries: Sequence[Entry]) -> bytes:
+    """Return the archive that `docker save` writes for an image with one layer."""
+    layer = Blob(archive(entries))
+    rootfs = {"type": "layers", "diff_ids": [layer.digest]}
+    config = {"os": "linux", "architecture": own_architecture(), "rootfs": rootfs}
+    index = [{"Config": "config.json", "RepoTags": ["app:1"], "Layers": ["layer.tar"]}]
+    documents = [json_entry("config.json", config), json_entry("manifest.json", index)]
+    return archive([Entry("layer.tar", layer.content), *documents])
+
+
+def _cpu_s(node: Node, client: Sequence[str], source: Path) -> float:
+    """Load and remove the image, and return the CPU time of the load."""
+
+    def total_s() -> float:
+        clients = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return clients.ru_utime + clients.ru_stime + cpu_by_namespace_s()[pid_namespace(node.pid)]
+
+    node.sync()
+    begin_s = total_s()
+    run(*client, "image", "load", "--input", source)
+    spent_s = total_s() - begin_s
+    run(*client, "image", "rm", "app:1")
+    return spent_s

@@ -1,0 +1,76 @@
+"""Loads generated archives into the Docker Engine, with both image stores, and into hivewire."""
+
+import io
+import subprocess
+import tarfile
+from collections.abc import Generator, Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.support.archive_variants import NAME, TEXT, variants
+from tests.support.clusters.base import HIVEWIRE
+from tests.support.docker_engine import DOCKER_ENGINE, DockerEngine, recent_docker
+from tests.support.prerequisites import requires
+from tests.system.applications.lab import Lab, running_lab
+
+pytestmark = requires(DOCKER_ENGINE)
+STORES = {"classic": "m1", "containerd": "w1"}
+
+
+@pytest.fixture(scope="module")
+def lab() -> Generator[Lab]:
+    root = recent_docker()  # the lab's network reaches no mirror
+    with running_lab(workers=1) as lab:
+        for store, host in STORES.items():
+            DockerEngine(lab[host].run, root).start(
+                "--bridge none --iptables=false", has_containerd_store=store == "containerd"
+            )
+        yield lab
+
+
+def docker(socket: Path) -> list[str]:
+    return [str(recent_docker() / "usr/bin/docker"), f"--host=unix://{socket}"]
+
+
+def engine(lab: Lab, store: str) -> list[str]:
+    return docker(lab[STORES[store]].path("/run/docker.sock"))
+
+
+def output(command: Sequence[str], content: bytes = b"") -> bytes:
+    return subprocess.run(command, input=content, capture_output=True, check=True).stdout
+
+
+def loaded_text(load: Sequence[str], client: Sequence[str], content: bytes) -> str:
+    """Return the text of /file in the image that an archive names, or the error."""
+    try:
+        output([*load, "image", "load"], content)
+        output([*client, "create", "--name=probe", "--network=none", "--pull=never", NAME, "none"])
+        copied = io.BytesIO(output([*client, "cp", "probe:/file", "-"]))
+        with tarfile.open(fileobj=copied) as archive:
+            return archive.extractfile("file").read().decode()
+    except subprocess.CalledProcessError as error:
+        return error.stderr.decode().strip()
+    finally:
+        for arguments in (("rm", "probe"), ("rmi", NAME)):
+            subprocess.run([*client, *arguments, "--force"], capture_output=True, check=False)
+
+
+@pytest.mark.parametrize("variant", variants())
+def test_archive_that_either_store_loads_is_loaded(variant: str, lab: Lab) -> None:
+    content, node = variants()[variant], docker(lab["m1"].socket)
+    theirs = {it: loaded_text(engine(lab, it), engine(lab, it), content) for it in STORES}
+    print(variant, theirs)  # noqa: T201
+    assert TEXT in theirs.values()
+    for load in (node, [str(HIVEWIRE), "-H", f"unix://{lab['m1'].socket}"]):
+        assert loaded_text(load, node, content) == TEXT
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_saved_archives_are_exchanged_with_the_engine(store: str, lab: Lab) -> None:
+    node, theirs = docker(lab["m1"].socket), engine(lab, store)
+    for source, target in ((node, theirs), (theirs, node)):
+        output([*source, "load"], variants()["layer in plain"])
+        saved = output([*source, "save", NAME])
+        output([*source, "rmi", NAME])
+        assert loaded_text(target, target, saved) == TEXT
