@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from cluster.images.store import ImageStore
 from tests.support.archive_variants import NAME, TEXT, variants
 from tests.support.clusters.base import HIVEWIRE
 from tests.support.docker_engine import DOCKER_ENGINE, DockerEngine, recent_docker
 from tests.support.prerequisites import requires
-from tests.system.applications.lab import Lab, running_lab
+from tests.system.applications.lab import Lab, Node, running_lab
 
 pytestmark = requires(DOCKER_ENGINE)
 STORES = {"classic": "m1", "containerd": "w1"}
@@ -41,10 +42,10 @@ def output(command: Sequence[str], content: bytes = b"") -> bytes:
     return subprocess.run(command, input=content, capture_output=True, check=True).stdout
 
 
-def loaded_text(load: Sequence[str], client: Sequence[str], content: bytes) -> str:
-    """Return the text of /file in the image that an archive names, or the error."""
+def text_in_engine(client: Sequence[str], content: bytes) -> str:
+    """Load an archive, and return the text of /file in the image that it names, or the error."""
     try:
-        output([*load, "image", "load"], content)
+        output([*client, "load"], content)
         output([*client, "create", "--name=probe", "--network=none", "--pull=never", NAME, "none"])
         copied = io.BytesIO(output([*client, "cp", "probe:/file", "-"]))
         with tarfile.open(fileobj=copied) as archive:
@@ -56,21 +57,34 @@ def loaded_text(load: Sequence[str], client: Sequence[str], content: bytes) -> s
             subprocess.run([*client, *arguments, "--force"], capture_output=True, check=False)
 
 
+def text_on_node(node: Node, client: Sequence[str], content: bytes) -> str:
+    """Do the same on a node, which copies only from running containers."""
+    output([*client, "image", "load"], content)
+    image = ImageStore(node.path(node.data_root / "images")).find(NAME)
+    text = Path(image.layers[0], "file").read_text()
+    node.docker(f"rmi {NAME}")
+    return text
+
+
 @pytest.mark.parametrize("variant", variants())
 def test_archive_that_either_store_loads_is_loaded(variant: str, lab: Lab) -> None:
     content, node = variants()[variant], docker(lab["m1"].socket)
-    theirs = {it: loaded_text(engine(lab, it), engine(lab, it), content) for it in STORES}
+    theirs = {it: text_in_engine(engine(lab, it), content) for it in STORES}
     print(variant, theirs)  # noqa: T201
     assert TEXT in theirs.values()
     for load in (node, [str(HIVEWIRE), "-H", f"unix://{lab['m1'].socket}"]):
-        assert loaded_text(load, node, content) == TEXT
+        assert text_on_node(lab["m1"], load, content) == TEXT
 
 
 @pytest.mark.parametrize("store", STORES)
 def test_saved_archives_are_exchanged_with_the_engine(store: str, lab: Lab) -> None:
     node, theirs = docker(lab["m1"].socket), engine(lab, store)
-    for source, target in ((node, theirs), (theirs, node)):
-        output([*source, "load"], variants()["layer in plain"])
-        saved = output([*source, "save", NAME])
-        output([*source, "rmi", NAME])
-        assert loaded_text(target, target, saved) == TEXT
+
+    def saved_by(client: Sequence[str]) -> bytes:
+        output([*client, "load"], variants()["layer in plain"])
+        saved = output([*client, "save", NAME])
+        output([*client, "rmi", NAME])
+        return saved
+
+    assert text_in_engine(theirs, saved_by(node)) == TEXT
+    assert text_on_node(lab["m1"], node, saved_by(theirs)) == TEXT
