@@ -102,7 +102,7 @@ def _file_options[Function: Callable[..., Any]](function: Function) -> Function:
     show_default=True,
     envvar="HIVEWIRE_BUILDER",
     help="Program that builds the images of services with `build:`. Defaults to "
-    "HIVEWIRE_BUILDER, then to the first one that is installed.",
+    "HIVEWIRE_BUILDER, then to a Docker Engine that answers, buildah and podman.",
 )
 @click.option(
     "--build/--no-build",
