@@ -38,6 +38,7 @@ class Connection(asyncio.Protocol):
         """The transport, or None before the handshake completes and after the connection closes."""
         self.has_received_data = False
         self.deadline: asyncio.TimerHandle | None = None
+        self.on_close: Callable[[], None] | None = None
         self._accepted = accepted
         self._choose = choose
         self._slot: tuple[ConnectionLimit[Connection], str] | None = None
@@ -111,6 +112,8 @@ class Connection(asyncio.Protocol):
         """
         self.transport = None
         self.release_slot()
+        if self.on_close is not None:
+            self.on_close()
         if self.deadline is not None:
             self.deadline.cancel()
         self._protocol.connection_lost(exc)

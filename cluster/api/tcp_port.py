@@ -14,7 +14,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
 from hashlib import sha256
 from typing import cast
@@ -25,6 +25,7 @@ from aiohttp.http import RawRequestMessage
 from cluster.aio.tls_bridge import TlsBridge
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.http.access import FINGERPRINT_HEADER, ROLE_HEADER, USER_HEADER
+from cluster.api.http.connection_quota import ConnectionQuota, refusing_server
 from cluster.api.http.request import (
     API_VERSION,
     HEADER_BYTES_MAX,
@@ -33,15 +34,17 @@ from cluster.api.http.request import (
     error_response,
 )
 from cluster.ca.users import server_context
-from cluster.model.cluster import RootCa, User
+from cluster.model.cluster import RootCa, User, UserRole
+from cluster.model.errors import UnavailableError
 from gossip.connections import AcceptQueue, ConnectionLimit
 
 logger = logging.getLogger(__name__)
 
 HANDSHAKES_MAX = 32
 """The maximum number of TLS handshakes in progress. The same number may be queued."""
-CONNECTIONS_MAX = 64
-DESCRIPTORS_MAX = 2 * HANDSHAKES_MAX + 4 * CONNECTIONS_MAX
+READERS_CONNECTIONS_MAX = 64
+"""The limit of all read-only users together. Each connection can hold a tunnel to a node."""
+READER_CONNECTIONS_MAX = 48
 HANDSHAKE_S = 5.0
 ACCEPT_PAUSE_S = 0.1
 """The delay after a failed accept, which usually means that file descriptors are exhausted."""
@@ -56,11 +59,21 @@ _SUSPENDED = (
 )
 
 
+def descriptors_max(connections_max: int) -> int:
+    """Return the number of file descriptors that the port needs, also for refused connections."""
+    return 2 * HANDSHAKES_MAX + 4 * connections_max
+
+
 class TcpPort:
     """The API's TLS listener and its connections."""
 
     def __init__(
-        self, backend: ClusterStore, api: web.Server, address: tuple[str, int], names: Sequence[str]
+        self,
+        backend: ClusterStore,
+        api: web.Server,
+        address: tuple[str, int],
+        names: Sequence[str],
+        quota: ConnectionQuota,
     ) -> None:
         """Bind the listening socket.
 
@@ -69,6 +82,7 @@ class TcpPort:
             api: The server that handles authenticated requests.
             address: The host and port to listen on.
             names: Additional hostnames and addresses for the server certificate.
+            quota: The limit on the users' connections.
 
         Raises:
             OSError: If the address cannot be bound.
@@ -82,7 +96,8 @@ class TcpPort:
         listener.setblocking(False)
         self._queue = AcceptQueue(listener, waiting_max=HANDSHAKES_MAX, defer_accept_s=HANDSHAKE_S)
         self._handshakes = ConnectionLimit[socket.socket](HANDSHAKES_MAX)
-        self._connections = ConnectionLimit[socket.socket](CONNECTIONS_MAX)
+        self._quota = quota
+        self._refused = ConnectionLimit[socket.socket](quota.refused_max)
         self._context = lru_cache(maxsize=1)(self._make_context)
         logger.info("API listening with mutual TLS: address=%s port=%d", *address)
 
@@ -118,13 +133,35 @@ class TcpPort:
                     async with asyncio.timeout(HANDSHAKE_S):
                         certificate = await tls.handshake()
                 fingerprint = sha256(certificate).digest()
-                with _counted(self._connections, fingerprint.hex(), tcp):
-                    await self._serve_http(tls, fingerprint)
+                with ExitStack() as held:
+                    server = self._admit(tls, tcp, fingerprint, held)
+                    await self._serve_http(tls, fingerprint, server)
             except OSError as error:
                 logger.debug("API connection failed: address=%s error=%r", host, error)
 
-    async def _serve_http(self, tls: TlsBridge, fingerprint: bytes) -> None:
-        server = web.Server(
+    def _admit(
+        self, tls: TlsBridge, tcp: socket.socket, fingerprint: bytes, held: ExitStack
+    ) -> web.Server:
+        """Count a connection until `held` is closed, and return the server for its requests."""
+        if (user := self._user(fingerprint)) is None:  # it gets only an error, and is closed soon
+            held.enter_context(_counted(self._refused, fingerprint.hex(), tcp))
+            return self._server(tls, fingerprint)
+        try:
+            held.callback(self._quota.admit(self._shares(user)))
+        except UnavailableError as error:
+            held.enter_context(_counted(self._refused, fingerprint.hex(), tcp))
+            return refusing_server(error)
+        return self._server(tls, fingerprint)
+
+    def _shares(self, user: User) -> dict[str, int]:
+        client_max = self._quota.client_max
+        if user.role is UserRole.ADMIN:
+            return {f"user {user.name}": client_max}
+        readers_max = min(READERS_CONNECTIONS_MAX, client_max)
+        return {f"user {user.name}": READER_CONNECTIONS_MAX, "read-only users": readers_max}
+
+    def _server(self, tls: TlsBridge, fingerprint: bytes) -> web.Server:
+        return web.Server(
             partial(self._handle, tls, fingerprint),
             request_factory=partial(self._make_request, fingerprint),
             access_log=None,
@@ -133,6 +170,8 @@ class TcpPort:
             max_field_size=HEADER_BYTES_MAX,
             max_headers=HEADERS_MAX,
         )
+
+    async def _serve_http(self, tls: TlsBridge, fingerprint: bytes, server: web.Server) -> None:
         ours, theirs = socket.socketpair()
         transport, _ = await asyncio.get_running_loop().connect_accepted_socket(server, theirs)
         try:

@@ -41,6 +41,15 @@ class RequestStats:
         "hivewire_api_requests_in_progress",
         "API requests in progress, including event streams and followed logs.",
     ] = 0
+    refused: Annotated[
+        int,
+        "hivewire_api_connections_refused_total",
+        "API connections that were refused because their client or the node had too many.",
+    ] = 0
+
+    def count_refusal(self) -> None:
+        """Count a refused connection."""
+        self.refused += 1
 
     @web.middleware
     async def count(self, request: web.Request, handler: Handler) -> web.StreamResponse:

@@ -4,7 +4,7 @@
 |---|---|
 | files, tasks, sandboxes and reverse tunnels (not openable by remote peers) | a quarter |
 | gossip handshakes and streams | the limits in `gossip.transport` |
-| API clients and metrics scrapers | the limits in `cluster.api.server` |
+| API clients and metrics scrapers | `connection_quota`, and the limits in `cluster.api.server` |
 | control port (2377) | the rest, up to the defaults of `PortLimits` |
 
 Invariant: the shares never exceed the limit, so incoming connections cannot prevent the daemon from
@@ -13,7 +13,8 @@ opening its own files.
 
 from dataclasses import dataclass, replace
 
-from cluster.api.server import CONNECTIONS_MAX, METRICS_CONNECTIONS_MAX
+from cluster.api.http.connection_quota import connections_within
+from cluster.api.server import METRICS_CONNECTIONS_MAX
 from cluster.dispatch.connections import PortLimits
 from gossip.transport import HANDSHAKES_MAX, STREAMS_MAX
 
@@ -26,6 +27,8 @@ class FdBudget:
     """
 
     own: int
+    api: int
+    """The connections of the Unix socket, including those that are being refused."""
     port: PortLimits
     sessions: int
     """Maximum number of nodes that this manager serves at the same time.
@@ -38,14 +41,15 @@ class FdBudget:
     def total(self) -> int:
         """The maximum number of file descriptors that the daemon can hold with this budget."""
         gossip = 3 * HANDSHAKES_MAX + 2 * STREAMS_MAX
-        return self.own + gossip + CONNECTIONS_MAX + METRICS_CONNECTIONS_MAX + self.port.total
+        return self.own + gossip + self.api + METRICS_CONNECTIONS_MAX + self.port.total
 
 
 def divide_fd_limit(limit: int) -> FdBudget:
     """Return the budget for a process that may open `limit` file descriptors (at least 1024)."""
     most = PortLimits()
     own = limit // 4
-    rest = limit - FdBudget(own, PortLimits(0, 0, 0, 0, 0), 0).total
+    api = 2 * connections_within(limit)
+    rest = limit - FdBudget(own, api, PortLimits(0, 0, 0, 0, 0), 0).total
     port = PortLimits(
         handshakes=min(most.handshakes, rest // 12),
         unauthenticated=min(most.unauthenticated, rest // 12),
@@ -54,4 +58,4 @@ def divide_fd_limit(limit: int) -> FdBudget:
         raft=min(most.raft, rest // 12),
     )
     workers = min(most.workers, rest - port.total)
-    return FdBudget(own, replace(port, workers=workers), sessions=workers * 3 // 4)
+    return FdBudget(own, api, replace(port, workers=workers), sessions=workers * 3 // 4)

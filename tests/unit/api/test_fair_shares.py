@@ -85,7 +85,7 @@ async def test_greedy_reader_leaves_threads_for_others(
 
 def test_readers_leave_tunnels_for_administrators() -> None:
     fanned_out = collector.CONNECTIONS_MAX + STREAMS_MAX + READS_MAX + QUERIES_MAX + NODE_CALLS_MAX
-    assert fanned_out + tcp_port.CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX <= DIAL_BACKS_MAX
+    assert fanned_out + tcp_port.READERS_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX <= DIAL_BACKS_MAX
 
 
 async def test_abandoned_scrapes_count_against_their_address(

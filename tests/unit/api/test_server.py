@@ -5,14 +5,19 @@ import stat
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from itertools import count
 from pathlib import Path
 
 import aiohttp
 import pytest
 
+from cluster.api.engine.execs import EXECS_MAX
+from cluster.api.http.connection_quota import CONNECTIONS_MAX
 from cluster.api.http.errors import NodeRoleError, status_of
 from cluster.api.http.request import REQUEST_LINE_BYTES_MAX
 from cluster.api.server import serve
+from cluster.control.scheduler.filters import TASKS_PER_NODE_MAX
+from cluster.control.standalone.containers import CONTAINERS_MAX
 from cluster.dispatch.http_client import PeerIdentityError
 from cluster.model.errors import ClusterError
 from tests.fakes.backend import MemoryBackend
@@ -68,27 +73,44 @@ with socket.socket(socket.AF_UNIX) as api:
 """
 
 
-async def test_connection_limit_closes_only_connections_of_leaking_client(tmp_path: Path) -> None:
+async def follow_events(path: Path, stack: ExitStack) -> tuple[int, asyncio.StreamReader]:
+    reader, writer = await asyncio.open_unix_connection(str(path))
+    stack.callback(writer.close)
+    writer.write(b"GET /events HTTP/1.1\r\nHost: d\r\n\r\n")
+    return int((await reader.readuntil(b"\r\n\r\n")).split()[1]), reader
+
+
+async def test_leaking_client_is_refused_and_cuts_nobody(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
     async with serve(MemoryBackend(), path, connections_max=8):
-        command = [sys.executable, "-I", "-S", "-c", _ANOTHER_CLIENT, str(path)]
-        other = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
         with ExitStack() as stack:
-            assert other.stdout is not None
-            assert await other.stdout.readexactly(12) == b"HTTP/1.1 200"
-            readers: list[asyncio.StreamReader] = []
-            for _ in range(20):
+            with ExitStack() as first:
+                streams = [await follow_events(path, stack if n else first) for n in range(20)]
+                assert [status for status, _ in streams] == [200] * 7 + [503] * 13
+                assert b"too many API connections from process" in await streams[-1][1].read()
+                command = [sys.executable, "-I", "-S", "-c", _ANOTHER_CLIENT, str(path)]
+                other = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+                assert await other.stdout.readexactly(12) == b"HTTP/1.1 200"
+                other.kill()
+                await other.wait()
+                assert not any(reader.at_eof() for _, reader in streams[:7])
+            for refusals in count(13):  # until the server has seen the first connection close
                 reader, writer = await asyncio.open_unix_connection(str(path))
-                stack.callback(writer.close)
-                writer.write(b"GET /events HTTP/1.1\r\nHost: d\r\n\r\n")
-                await reader.readuntil(b"\r\n\r\n")
-                readers.append(reader)
-            for reader in readers[:13]:
-                assert await reader.read() == b""
-            assert await ping(path) == 200
-            assert other.returncode is None
-            other.kill()
-            await other.wait()
+                with closing(writer):
+                    writer.write(b"GET /metrics HTTP/1.0\r\n\r\n")
+                    response = await reader.read()
+                if response.startswith(b"HTTP/1.0 200"):
+                    assert f"connections_refused_total {refusals}.0\n" in response.decode()
+                    break
+
+
+async def test_collector_follows_one_stream_per_task(tmp_path: Path) -> None:
+    path = tmp_path / "api.sock"
+    async with serve(MemoryBackend(), path):
+        with ExitStack() as stack:
+            streams = [await follow_events(path, stack) for _ in range(TASKS_PER_NODE_MAX)]
+            assert {(status, reader.at_eof()) for status, reader in streams} == {(200, False)}
+    assert 3 * (TASKS_PER_NODE_MAX + CONTAINERS_MAX + EXECS_MAX) <= CONNECTIONS_MAX
 
 
 async def test_long_query_and_header_are_accepted(tmp_path: Path) -> None:

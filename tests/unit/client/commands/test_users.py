@@ -23,13 +23,15 @@ from cluster.api.admin.metrics import RequestStats
 from cluster.api.backend.node_context import Membership
 from cluster.api.engine.events import EventHistory
 from cluster.api.http.access import READ_ONLY, ROLE_HEADER
+from cluster.api.http.connection_quota import CONNECTIONS_MAX, ConnectionQuota
 from cluster.api.http.request import API_VERSION
 from cluster.api.server import make_app, serve
 from cluster.api.tcp_port import (
     ACCEPT_PAUSE_S,
-    CONNECTIONS_MAX,
     HANDSHAKE_S,
     HANDSHAKES_MAX,
+    READER_CONNECTIONS_MAX,
+    READERS_CONNECTIONS_MAX,
     TcpPort,
 )
 from cluster.ca.tls import pinning_context
@@ -442,13 +444,32 @@ async def test_stream_outlasts_revocation_checks_and_many_short_connections(
 ) -> None:
     def follow() -> bytes:
         with site.client("ann").stream("/events") as events:
-            for _ in range(CONNECTIONS_MAX):
+            for _ in range(READERS_CONNECTIONS_MAX):
                 site.client("ann").get("/version")
             site.client("ann").post("/configs/create", body={"Name": "last", "Data": "eA=="})
             return events.readline()
 
     monkeypatch.setattr("cluster.api.tcp_port.REVOCATION_CHECK_PERIOD_S", 0.01)
     assert b'"last"' in await asyncio.to_thread(follow)
+
+
+async def test_greedy_reader_is_refused_and_cuts_nobody(site: Site) -> None:
+    def follow() -> None:
+        with ExitStack() as stack:
+            first, *_ = (
+                stack.enter_context(site.client("rob").stream("/events"))
+                for _ in range(READER_CONNECTIONS_MAX)
+            )
+            with pytest.raises(ApiError, match=r"too many API connections from user rob \(limit"):
+                site.client("rob").get("/info")
+            site.client("ann").post("/configs/create", body={"Name": "last", "Data": "eA=="})
+            assert b'"last"' in first.readline()
+
+    await asyncio.to_thread(follow)
+
+
+def quota() -> ConnectionQuota:
+    return ConnectionQuota(CONNECTIONS_MAX, Mock())
 
 
 @pytest.mark.parametrize(
@@ -458,7 +479,7 @@ async def test_port_holds_its_address_until_it_is_closed(
     host: str, family: socket.AddressFamily
 ) -> None:
     address = (host, free_port())
-    port = TcpPort(Today(), Mock(), address, ())
+    port = TcpPort(Today(), Mock(), address, (), quota())
     with closing(port), pytest.raises(OSError, match="Address already in use"):
         socket.create_server(address, family=family).close()
     socket.create_server(address, family=family).close()
@@ -470,7 +491,7 @@ async def test_port_pauses_and_tries_again_when_it_has_no_descriptors(
 ) -> None:
     errors = [OSError(errno.EMFILE, "Too many open files")] * 3
     monkeypatch.setattr(AcceptQueue, "accept", AsyncMock(side_effect=[*errors, EOFError]))
-    port = TcpPort(Today(), Mock(), ("127.0.0.1", 0), ())
+    port = TcpPort(Today(), Mock(), ("127.0.0.1", 0), (), quota())
     with closing(port), pytest.raises(ExceptionGroup):
         await port.run()
     assert asyncio.get_running_loop().time() == pytest.approx(len(errors) * ACCEPT_PAUSE_S)
@@ -492,7 +513,7 @@ async def request_to_own_port(
     address = ("127.0.0.1", free_port())
     context = ssl.create_default_context(cafile=site.home / "ann/ca.pem")
     context.load_cert_chain(site.home / "ann/cert.pem", site.home / "ann/key.pem")
-    with closing(TcpPort(site.backend, web.Server(handle), address, ())) as port:
+    with closing(TcpPort(site.backend, web.Server(handle), address, (), quota())) as port:
         async with TaskGroup() as group:
             running = group.create_task(port.run())
             reader, writer = await asyncio.open_connection(*address, ssl=context)
