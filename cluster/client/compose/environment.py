@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import cast
 
 from cluster.client.compose.fields import local_path, texts
-from cluster.client.compose.interpolation import references_in, substitute
+from cluster.client.compose.interpolation import count_expansion, references_in, substitute
 from cluster.client.compose.merge import as_mapping
 from cluster.client.compose.tree import Location, Problems, YamlNode, text_errors
 from cluster.model.syntax.env_file import SPACES, parse_env_file
@@ -84,6 +84,7 @@ def _evaluated(
         value = _value(entry.text(), known, unset)
     except ValueError as error:
         raise entry.error(str(error)) from None
+    count_expansion(entry, value, problems)
     problems.references |= references_in(entry.text(), variables, unset)
     if unset:
         problems.warnings.append(entry.problem(_UNSET))

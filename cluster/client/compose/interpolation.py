@@ -17,6 +17,9 @@ _MOUNT_SOURCE = re.compile(r"services\..+\.volumes\[\d+\](\.source)?")
 _UNSET_IN_WORD = "a variable within a word is not set, so it is empty: write $$ for a literal $"
 DEPTH_MAX = 16
 """Maximum nesting depth of variables within default values."""
+EXPANSION_CHARS_MAX = 16 * 2**20
+"""Maximum number of characters that variables add to a project. Each may double an earlier one."""
+_TOO_LONG = f"variables expand to more than {EXPANSION_CHARS_MAX} characters: shorten their values"
 
 
 def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems) -> YamlNode:
@@ -42,6 +45,7 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
         value = substitute(value, variables, unset)
     except ValueError as error:
         problems.add(tree.problem(str(error)))
+    count_expansion(tree, value, problems)
     problems.references |= references_in(str(tree.value), variables, unset)
     for name in unset:
         if not re.search(rf"\$\{{{name}|(?<![^\W_])\${name}", str(tree.value)):
@@ -50,6 +54,13 @@ def interpolate(tree: YamlNode, variables: Mapping[str, str], problems: Problems
         message = f"variable {name} is not set, so it is empty: set it, or write $$ for a literal $"
         problems.warnings.append(Problem(Location(tree.location.file, 0), "", message))
     return tree.with_value(value)
+
+
+def count_expansion(node: YamlNode, value: str, problems: Problems) -> None:
+    """Count the characters that `value` adds to a node, and raise ComposeError at the limit."""
+    problems.expansion_chars += max(0, len(value) - len(node.text()))
+    if problems.expansion_chars > EXPANSION_CHARS_MAX:
+        raise node.error(_TOO_LONG)
 
 
 def references_in(text: str, variables: Mapping[str, str], unset: list[str]) -> dict[str, bool]:
@@ -79,12 +90,14 @@ def substitute(text: str, variables: Mapping[str, str], unset: list[str], depth:
         depth: Current nesting depth, used for recursion.
 
     Raises:
-        ValueError: If a required variable is not set, or a `${` does not start a valid reference.
+        ValueError: If a required variable is not set, a `${` does not start a valid reference, or
+            the result is too long.
     """
     if depth > DEPTH_MAX:
         raise ValueError(f"variables nested deeper than {DEPTH_MAX} levels")
     filled: list[str] = []
     position = 0
+    added = 0
     while (dollar := text.find("$", position)) >= 0:
         filled.append(text[position:dollar])
         after = text[dollar + 1 : dollar + 2]
@@ -102,6 +115,9 @@ def substitute(text: str, variables: Mapping[str, str], unset: list[str], depth:
         else:
             filled.append("$")
             position = dollar + 1
+        added += len(filled[-1])
+        if added > EXPANSION_CHARS_MAX:
+            raise ValueError(_TOO_LONG)
     return "".join([*filled, text[position:]])
 
 

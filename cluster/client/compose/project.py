@@ -9,7 +9,7 @@ import re
 from collections import ChainMap
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, reduce
+from functools import cache, cached_property, reduce
 
 from cluster.client.compose.environment import dotenv, read_env_files
 from cluster.client.compose.interpolation import interpolate
@@ -41,7 +41,7 @@ INCLUDES_MAX = 2000
 """Maximum number of included projects. One counts again if it is included with other variables."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Project:
     """The merged content of a set of Compose files, after variable interpolation."""
 
@@ -67,6 +67,17 @@ class Project:
     """See `Problems.references`."""
     uses_name: bool = False
     """Whether a Compose file, or a file with its variables, refers to `COMPOSE_PROJECT_NAME`."""
+
+    @cached_property
+    def link_aliases(self) -> Mapping[str, list[str]]:
+        """The names that the `links` of all services give to each service."""
+        found: dict[str, list[str]] = {}
+        for service in self.services.values():
+            for link in service.at("links").items():
+                name, colon, alias = link.text().partition(":")
+                if colon:
+                    found.setdefault(name, []).append(alias)
+        return found
 
 
 def load(

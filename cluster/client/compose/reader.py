@@ -29,6 +29,10 @@ DEPTH_MAX = 64
 _NUMBER_LENGTH_MAX = 1024
 """Longer numerals are strings, because Python refuses to convert very long integers."""
 MERGE_TAGS = ("!reset", "!override")
+_TOO_MANY = (
+    "the file has too many values or is nested too deeply: "
+    f"expected at most {NODES_MAX} values in {DEPTH_MAX} levels"
+)
 _PLAIN = "?"
 """The tag of a scalar that has neither quotes nor a tag of its own."""
 _TYPED = (_PLAIN, *(f"tag:yaml.org,2002:{name}" for name in ("int", "float", "bool", "null")))
@@ -101,9 +105,13 @@ class _Loader(Composer, yaml.CBaseLoader):
     def __init__(self, stream: str) -> None:
         yaml.CBaseLoader.__init__(self, _LEADING_COLON.sub(rf"\1{_COLON}", stream))
         Composer.__init__(self)
+        self._count = 0
 
     def compose_node(self, parent: yaml.Node | None, index: object) -> yaml.Node:
         event = self.peek_event()
+        self._count += 1
+        if self._count > 2 * NODES_MAX:  # keys count too, unlike in `_Reader`
+            raise ComposerError(problem=_TOO_MANY, problem_mark=event.start_mark)
         if not isinstance(event, yaml.AliasEvent):
             self.anchors.pop(event.anchor, None)  # an anchor may be defined again
         elif event.anchor not in self.anchors:  # not quoted, because it may be a password
@@ -141,9 +149,7 @@ class _Reader:
         location = Location(self._file, node.start_mark.line + 1, self._directory)
         self._count += 1
         if depth > DEPTH_MAX or self._count > NODES_MAX:
-            raise ComposeError(
-                [Problem(location, path, "the file has too many values or is nested too deeply")]
-            )
+            raise ComposeError([Problem(location, path, _TOO_MANY)])
         self._count_characters(path, location, path)
         if node.tag == "tag:yaml.org,2002:binary":
             raise ComposeError([Problem(location, path, "!!binary is not supported: use a string")])

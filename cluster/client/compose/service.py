@@ -415,8 +415,7 @@ def _update(node: YamlNode) -> Json:
 
 def _names(name: str, node: YamlNode, project: Project) -> list[str]:
     """Return a service's key, its `container_name`, and its aliases in the `links` of services."""
-    links = (it.text() for other in project.services.values() for it in other.at("links").items())
-    linked = [link.removeprefix(f"{name}:") for link in links if link.startswith(f"{name}:")]
+    linked = project.link_aliases.get(name, ())
     return list(dict.fromkeys([name, node.at("container_name").text() or name, *linked]))
 
 

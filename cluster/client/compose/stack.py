@@ -5,6 +5,7 @@ import posixpath
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import cast
 
 from cluster.client.compose.build import Build, build_only_secrets, read_build, used_files
@@ -124,6 +125,7 @@ def translate(
     name: str,
     read: ReadFile,
     mode_of: Callable[[str], FileMode | None] = lambda _: FileMode(),
+    read_within: Callable[[int, str], bytes] | None = None,
 ) -> Stack:
     """Translate a Compose project into the requests that deploy it.
 
@@ -132,6 +134,8 @@ def translate(
         name: Name of the stack, which prefixes the names of its objects.
         read: Reads environment files and the files of secrets and configs.
         mode_of: Returns the owner and mode of the file at a path, or None if it is missing.
+        read_within: Like `read`, after a size limit in bytes. It replaces `read` for secrets and
+            configs, whose limits are lower than those of other files.
 
     Raises:
         ComposeError: With all problems that were found.
@@ -152,8 +156,9 @@ def translate(
                 _add_build(stack.builds, read_build(node, _image(spec), project))
     _add_networks(stack, project, problems, definitions["network"])
     pre_start = _pre_start_steps(project, name, read, problems, definitions["service"])
-    _add_secrets(stack, project, read, problems)
-    _add_configs(stack, project, read, problems)
+    for kind, add in ((FileKind.SECRET, _add_secrets), (FileKind.CONFIG, _add_configs)):
+        reader = read if read_within is None else partial(read_within, kind.bytes_max - 1)
+        add(stack, project, reader, problems)
     problems.check()
     check_keys(project, problems)  # both rely on valid services
     check_fixed_addresses(project.services, problems)

@@ -68,6 +68,8 @@ class Problems:
     """Likely mistakes, which do not prevent a deployment."""
     references: dict[str, bool] = field(default_factory=dict)
     """The variables that have a value (True), or that lack both a value and a default (False)."""
+    expansion_chars: int = 0
+    """The number of characters that variables have added."""
 
     @contextmanager
     def collect(self) -> Generator[None]:

@@ -39,7 +39,7 @@ def load_stack(options: DeployOptions) -> tuple[Project, Stack]:
                 f"invalid stack name {project.name!r}: expected up to 40 letters, digits, - and _"
             )
         read = partial(read_project_file, project.directory, ())
-        stack = translate(project, project.name, read, file_mode)
+        stack = translate(project, project.name, read, file_mode, lambda size, it: read(it, size))
     print_warnings(stack.unset_variables)
     return project, stack
 

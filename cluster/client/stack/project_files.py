@@ -15,7 +15,7 @@ from pathlib import Path
 from cluster.client.compose.build import Build
 from cluster.client.compose.file_modes import FileMode
 from cluster.client.compose.tree import ComposeError, Location, Problem
-from cluster.formats.user_file import read_file
+from cluster.formats.user_file import FILE_BYTES_MAX, read_file
 
 _DOCKERFILES = ("Dockerfile", "dockerfile", "Containerfile")
 _CACHE_DIRECTORY = re.compile(r'\b(?:src|dest)=([^,"]+)', re.IGNORECASE)
@@ -38,23 +38,26 @@ def link_error(path: str, directory: str) -> str:
     )
 
 
-def read_project_file(directory: str, named: Collection[str], path: str) -> bytes:
+def read_project_file(
+    directory: str, named: Collection[str], path: str, bytes_max: int = FILE_BYTES_MAX
+) -> bytes:
     """Return the content of a file that a project refers to.
 
     Args:
         directory: The project's directory.
         named: The Compose files on the command line. They may be links, or - for standard input.
         path: The file's absolute path.
+        bytes_max: The size limit.
 
     Raises:
         ComposeError: If the path leaves the project. Unlike `OSError`, no caller ignores it.
     """
     if Path(path) in (Path(it).absolute() for it in named):
-        return read_file("/dev/stdin" if Path(path).name == "-" else path)
+        return read_file("/dev/stdin" if Path(path).name == "-" else path, bytes_max)
     # A directory fails as it does without a link: `.env` may be a virtual environment.
     if not Path(path).is_dir() and (error := link_error(path, directory)):
         raise ComposeError([Problem(Location(path, 0), "", error)])
-    return read_file(path)
+    return read_file(path, bytes_max)
 
 
 def file_mode(path: str) -> FileMode | None:
