@@ -6,6 +6,8 @@ This only serves to advise the operator. The kernel decides about each connectio
 from dataclasses import dataclass
 from enum import StrEnum
 
+from dataplane.port_ranges import format_range
+
 
 class Admitted(StrEnum):
     """The clients that may still connect to a port which is denied to an unknown client."""
@@ -29,21 +31,26 @@ class DeniedPorts:
     ranges: tuple[tuple[int, int], ...]
     """The first and the last port of each range."""
 
-    def contains(self, protocol: str, port: int) -> bool:
-        """Return whether a port is among these."""
-        return protocol == self.protocol and any(a <= port <= b for a, b in self.ranges)
+    def contains(self, protocol: str, port: int, count: int = 1) -> bool:
+        """Return whether one of the `count` ports that start at `port` is among these."""
+        overlaps = any(a < port + count and port <= b for a, b in self.ranges)
+        return protocol == self.protocol and overlaps
 
-    def opening_command(self, port: int) -> str:
-        """Return the shell command that allows all clients of one of these ports."""
-        name = f"{port}/{self.protocol}"
+    def opening_command(self, port: int, count: int = 1) -> str:
+        """Return the shell command that allows all clients of `count` ports from `port` on."""
+        dashed = format_range(port, count)
+        with_colon = dashed.replace("-", ":")
+        name = f"{dashed}/{self.protocol}"
         match self.firewall.split("/"):
             case ["ufw"]:
-                return f"sudo ufw allow {name}"
+                return f"sudo ufw allow {with_colon}/{self.protocol}"
             case ["firewalld"]:
                 return (
                     f"sudo firewall-cmd --permanent --add-port={name} && sudo firewall-cmd --reload"
                 )
             case ["nft", *chain]:
-                return f"sudo nft insert rule {' '.join(chain)} {self.protocol} dport {port} accept"
+                rule = f"{self.protocol} dport {dashed} accept"
+                return f"sudo nft insert rule {' '.join(chain)} {rule}"
             case _:
-                return f"sudo {self.firewall} -I INPUT -p {self.protocol} --dport {port} -j ACCEPT"
+                rule = f"-p {self.protocol} --dport {with_colon} -j ACCEPT"
+                return f"sudo {self.firewall} -I INPUT {rule}"

@@ -18,7 +18,7 @@ from cluster.model.labels import (
     reject_unknown_labels,
 )
 from cluster.model.network import NetworkSpec, SubnetSpec
-from cluster.model.service import PortSpec, PublishMode, ServiceSpec
+from cluster.model.service import PortSpec, PublishMode, ServiceSpec, each_port, port_keys
 from cluster.state.guests import standalone_port_error
 from cluster.state.ports import clashing_port, cluster_port_error, task_port_error
 from cluster.state.snapshot import Snapshot
@@ -82,7 +82,7 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
         FailedPreconditionError: If another service or the cluster itself uses one of the ports.
     """
     seen: set[tuple[str, int]] = set()
-    for port in spec.ports:
+    for port in each_port(spec.ports):
         key = (port.protocol, port.published_port)
         if port.published_port and key in seen:
             raise InvalidArgumentError(
@@ -105,7 +105,7 @@ def check_ports(spec: ServiceSpec, snapshot: Snapshot, service_id: ServiceId) ->
 
 
 def _as_what(port: PortSpec, held: tuple[PortSpec, ...]) -> str:
-    hosts = {(p.protocol, p.published_port) for p in held if p.mode is PublishMode.HOST}
+    hosts = port_keys(p for p in held if p.mode is PublishMode.HOST)
     is_host = (port.protocol, port.published_port) in hosts
     return "a host-published" if is_host else "an ingress"
 

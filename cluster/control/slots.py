@@ -19,6 +19,7 @@ from cluster.model.service import (
     RestartPolicy,
     Service,
     ServiceSpec,
+    as_ranges,
     host_ports,
 )
 from cluster.model.stack.compose_defaults import has_compose_defaults
@@ -300,6 +301,9 @@ def stop(task: Task, desired: TaskState, now: float) -> list[Change]:
 
 def _ports_match(requested: Sequence[PortSpec], ports: Sequence[PortSpec]) -> bool:
     """Return whether allocated `ports` satisfy `requested`, where published port 0 matches any."""
+    if len(requested) != len(ports):
+        # A label that restricts one port of a range splits it, and the parts stay when it is gone.
+        ports = as_ranges(ports)
     return len(requested) == len(ports) and all(
         port == (spec if spec.published_port else replace(spec, published_port=port.published_port))
         for spec, port in zip(requested, ports, strict=True)

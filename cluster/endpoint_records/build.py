@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 from itertools import batched
+from operator import attrgetter
 
 from cluster.endpoint_records.records import (
     ALIASES_MAX,
@@ -21,6 +22,7 @@ from cluster.endpoint_records.records import (
     RecordPort,
     encode_body,
     is_name,
+    port_range,
 )
 from cluster.model.assignment import ServiceInfo
 from cluster.model.container import NodeNetwork
@@ -61,15 +63,18 @@ def gateway_address(
 
 def published_ports(ports: Iterable[PortSpec], mode: PublishMode) -> tuple[RecordPort, ...]:
     """Return the ports that are published in `mode`, sorted and without duplicates."""
-    return tuple(
-        sorted(
-            {
-                RecordPort(Protocol(port.protocol), port.published_port, port.target_port)
-                for port in ports
-                if port.mode is mode and port.published_port and port.protocol in _PROTOCOLS
-            }
-        )
-    )
+    found = {
+        single
+        for port in ports
+        if port.mode is mode and port.published_port and port.protocol in _PROTOCOLS
+        for single in _record_ports(port)
+    }
+    return tuple(sorted(found, key=attrgetter("protocol", "published", "target")))
+
+
+def _record_ports(port: PortSpec) -> tuple[RecordPort, ...]:
+    first = RecordPort(Protocol(port.protocol), port.published_port, port.target_port)
+    return (first,) if port.count == 1 else port_range(first, port.count)
 
 
 def ingress_ports(service: ServiceInfo) -> tuple[RecordPort, ...]:
@@ -123,9 +128,11 @@ def build_records(
 
 def _with_ports(bare: EndpointRecord, service: ServiceInfo) -> Iterator[EndpointRecord]:
     """Yield the records of the ingress scope. Each port is in one record with its restrictions."""
-    restrictions = {(it.protocol, it.published_port): it.access for it in service.endpoint.ports}
+    ranges = [it for it in service.endpoint.ports if it.count > 1]
+    singles = tuple(it for it in service.endpoint.ports if it.count == 1)
+    restrictions = {(it.protocol, it.published_port): it.access for it in singles}
     groups: defaultdict[Access, list[RecordPort]] = defaultdict(list)
-    for port in ingress_ports(service):
+    for port in ingress_ports(replace(service, endpoint=replace(service.endpoint, ports=singles))):
         groups[restrictions.get((port.protocol, port.published), OPEN)].append(port)
     for access, ports in sorted(groups.items()):
         record, count = replace(bare, access=access), PORTS_MAX
@@ -134,6 +141,9 @@ def _with_ports(bare: EndpointRecord, service: ServiceInfo) -> Iterator[Endpoint
             count = max(1, min(count, free_bytes // _PORT_BYTES_MAX))
         for some in batched(ports, count, strict=False):
             yield replace(record, ports=some)
+    for it in ranges:
+        if it.mode is PublishMode.INGRESS:
+            yield replace(bare, access=it.access, ports=_record_ports(it), is_range=True)
 
 
 def _in_network(

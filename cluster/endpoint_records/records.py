@@ -11,6 +11,7 @@ whose names end in `_untrusted` accept bytes from the network, and raise no exce
 import re
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Annotated, NamedTuple
 
@@ -20,6 +21,7 @@ from msgspec import Meta
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.labels import TrafficSettings
 from cluster.model.service import EndpointMode
+from cluster.model.syntax.host_port import PORT_MAX
 from cluster.model.task import Readiness
 from dataplane.access import IPV4, IPV6, OPEN, Access, of_family
 from dataplane.addressing import Address
@@ -33,7 +35,7 @@ BODY_BYTES_MAX = 944
 The rest of `RECORD_BYTES_MAX` holds the signature, the task's lifecycle phase and the framing.
 """
 PORTS_MAX = 48
-"""Maximum number of ports per record. A task with more ports has several records."""
+"""Maximum number of ports per record, unless it has a range. A task may have several records."""
 ALIASES_MAX = 64
 INGRESS_SCOPE = "ingress"
 """The gossip topic (scope) in which tasks' published ports are announced. Every node subscribes.
@@ -41,6 +43,7 @@ INGRESS_SCOPE = "ingress"
 Each other topic belongs to one overlay network, and is named by its ID.
 """
 _KIND = 1
+_EXPANDED_RANGES_MAX = 8
 _NAME = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_.-]{0,189}[A-Za-z0-9_])?")
 
 
@@ -141,6 +144,8 @@ class EndpointRecord:
     """A bitmap that refines `phase`, and is not signed (`cluster.agent.endpoints.open_ports`)."""
     readiness: Readiness = Readiness.UNCHECKED
     """The result of the service's `hivewire.ready` command, in any phase. It is not signed."""
+    is_range: bool = False
+    """Whether `ports` are consecutive, and encoded as the first one and their number."""
 
     @property
     def is_standalone(self) -> bool:
@@ -198,6 +203,7 @@ class _Body(msgspec.Struct, array_like=True):
     traffic: TrafficSettings = TrafficSettings()
     access: tuple[_Networks, _Networks] | None = None
     follows_firewall: bool = False
+    range_length: Annotated[int, Meta(ge=0, le=PORT_MAX)] = 0
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -263,6 +269,7 @@ def unpack_untrusted[T](data: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
 
 def encode_body(record: EndpointRecord) -> bytes:
     """Encode all fields of a record except its phase. The caller must enforce `BODY_BYTES_MAX`."""
+    listed = record.ports[:1] if record.is_range else record.ports
     return _pack(
         _Body(
             task=record.task,
@@ -277,11 +284,12 @@ def encode_body(record: EndpointRecord) -> bytes:
             aliases=list(record.aliases),
             hostname=record.hostname,
             gateway_address=_packed(record.gateway_address),
-            ports=[(p.protocol, p.published, p.target) for p in record.ports],
+            ports=[(p.protocol, p.published, p.target) for p in listed],
             traffic=record.traffic,
             is_guest=record.is_guest,
             access=_pack_access(record.access),
             follows_firewall=record.follows_firewall,
+            range_length=len(record.ports) if record.is_range else 0,
         )
     )
 
@@ -321,6 +329,10 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
     Managers are trusted, so the names in the record are not validated.
     """
     wire = _body_decoder.decode(body)
+    ports = tuple(RecordPort(*port) for port in wire.ports)
+    if wire.range_length:
+        (first,) = ports
+        ports = port_range(first, wire.range_length)
     return EndpointRecord(
         task=TaskId(wire.task),
         task_name=wire.task_name,
@@ -335,11 +347,26 @@ def decode_body(body: bytes, phase: Phase) -> EndpointRecord:
         aliases=tuple(wire.aliases),
         hostname=wire.hostname,
         gateway_address=_address(wire.gateway_address),
-        ports=tuple(RecordPort(*port) for port in wire.ports),
+        ports=ports,
         traffic=wire.traffic,
         is_guest=wire.is_guest,
         access=OPEN if wire.access is None else Access(*map(_unpack_networks, wire.access)),
         follows_firewall=wire.follows_firewall,
+        is_range=bool(wire.range_length),
+    )
+
+
+@lru_cache(maxsize=_EXPANDED_RANGES_MAX)
+def port_range(first: RecordPort, count: int) -> tuple[RecordPort, ...]:
+    """Return `count` consecutive ports, which the records of all replicas share.
+
+    Raises:
+        ValueError: If the last port does not exist.
+    """
+    if max(first.published, first.target) + count - 1 > PORT_MAX:
+        raise ValueError(f"invalid range of {count} ports: it ends above {PORT_MAX}")
+    return tuple(
+        RecordPort(first.protocol, first.published + n, first.target + n) for n in range(count)
     )
 
 

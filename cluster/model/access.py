@@ -15,7 +15,8 @@ aliases and hostnames.
 Source: decision 0038.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from cluster.model.errors import InvalidArgumentError
@@ -23,12 +24,13 @@ from cluster.model.ids import NetworkId, NodeId
 from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.labels import ALLOW_LABEL, EGRESS_LABEL, PORT_ADDRESSES_MAX, PORT_SOURCES_MAX
 from cluster.model.network import ENCRYPT_INGRESS, Network
-from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
+from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec, as_ranges, each_port
 from cluster.model.stack.names import fitted_name
 from cluster.model.syntax.label_values import read_restriction
 from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label, split_port_label
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
+from dataplane.port_ranges import format_range, runs
 
 LOOSENED_WARNING = "now allows connections that the previous spec denied"
 """The end of the warning for each result of `loosened`."""
@@ -149,7 +151,8 @@ def with_access(ports: tuple[PortSpec, ...], labels: Mapping[str, str]) -> tuple
             continue
         number = parts[0]
         if number not in published:
-            known = ", ".join(map(str, sorted(published))) or "none"
+            ranges = runs(sorted(published), lambda it: (None, it), length_min=3)
+            known = ", ".join(format_range(run[0], len(run)) for run in ranges) or "none"
             raise InvalidArgumentError(
                 f"invalid label {label}: the service does not publish port {number}. Expected a "
                 f"published port that is not random ({known}); rename the label or remove it"
@@ -182,11 +185,34 @@ def with_access_of(ports: Iterable[PortSpec], spec: ServiceSpec) -> tuple[PortSp
 
     A port that the spec no longer publishes keeps its last restriction.
     """
-    current = {(it.protocol, it.published_port): it.access for it in spec.ports}
+    declared = set(spec.ports)
+    ports = tuple(ports)
+    if declared.issuperset(ports):
+        return ports
+    current = {(it.protocol, it.published_port): it.access for it in each_port(spec.ports)}
     return tuple(
-        replace(port, access=current.get((port.protocol, port.published_port), port.access))
+        part
         for port in ports
+        for part in as_ranges(
+            replace(one, access=current.get((one.protocol, one.published_port), one.access))
+            for one in each_port([port])
+        )
     )
+
+
+def _loosened_ports(old: Sequence[PortSpec], new: Sequence[PortSpec]) -> Iterator[PortSpec]:
+    if not any(it.access.is_restricted for it in old):
+        return
+    by_number = defaultdict[tuple[str, int], set[Access]](set)
+    by_target = defaultdict[tuple[str, int], set[Access]](set)
+    for port in each_port(old):
+        by_number[port.protocol, port.published_port].add(port.access)
+        by_target[port.protocol, port.target_port].add(port.access)
+    for port in each_port(new):
+        before = by_number.get((port.protocol, port.published_port))
+        before = before or by_target.get((port.protocol, port.target_port))
+        if before and not any(it.covers(port.access) for it in before):
+            yield replace(port, published_port=port.published_port or port.target_port)
 
 
 def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
@@ -195,14 +221,7 @@ def loosened(old: ServiceSpec, new: ServiceSpec) -> list[str]:
     A port is compared with the old one that has its number. If there is none, it is compared with
     the restricted ports that led to the same target port.
     """
-    found: list[str] = []
-    for port in new.ports:
-        same = [it for it in old.ports if it.protocol == port.protocol]
-        before = [it for it in same if it.published_port == port.published_port] or [
-            other for other in same if other.target_port == port.target_port
-        ]
-        if before and not any(it.access.covers(port.access) for it in before):
-            found.append(f"port {port.published_port or port.target_port}/{port.protocol}")
+    found = [f"port {port.text}" for port in as_ranges(_loosened_ports(old.ports, new.ports))]
     if old.https and new.https:
         was, will_be = Access(sources=old.https.sources), Access(sources=new.https.sources)
         if not was.covers(will_be):

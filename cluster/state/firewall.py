@@ -118,14 +118,15 @@ def _denying(port: PortSpec, faults: Iterable[Fault]) -> list[DeniedPorts]:
         return []
     subjects = (it.subject for it in faults if it.kind is FaultKind.PORTS_DENIED)
     parsed = map(read_denied_untrusted, subjects)
-    found = (it for it in parsed if it and it.contains(port.protocol, port.published_port))
+    numbers = (port.protocol, port.published_port, port.count)
+    found = (it for it in parsed if it and it.contains(*numbers))
     served = (it for it in found if port.access.admits_family(it.version))
     return sorted(served, key=lambda it: it.version)
 
 
 def _wording(port: PortSpec, denied: DeniedPorts) -> tuple[str, str]:
     clients = "clients" if denied.version == IPV4 else "IPv6 clients"
-    return clients, denied.opening_command(port.published_port)
+    return clients, denied.opening_command(port.published_port, port.count)
 
 
 def _denials(port: PortSpec, nodes: Mapping[tuple[str, str], list[str]]) -> Iterator[Denial]:
@@ -133,7 +134,7 @@ def _denials(port: PortSpec, nodes: Mapping[tuple[str, str], list[str]]) -> Iter
         shown = ", ".join(map(safe_identifier, sorted(names)[:_NAMES_SHOWN_MAX]))
         if len(names) > _NAMES_SHOWN_MAX:
             shown += f" and {len(names) - _NAMES_SHOWN_MAX} more nodes"
-        yield Denial(f"{port.published_port}/{port.protocol}", clients, shown, command)
+        yield Denial(port.text, clients, shown, command)
 
 
 def follows_firewall(

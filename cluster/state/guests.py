@@ -146,8 +146,9 @@ def _check_conflict(snapshot: Snapshot, task: Task, other: Task) -> None:
 
 
 def _clash(a: PortSpec, b: PortSpec, *, is_same_node: bool) -> bool:
+    """Return whether a standalone task's port `a` conflicts with `b`, which may be a range."""
     is_shared = is_same_node or PublishMode.INGRESS in (a.mode, b.mode)
-    return is_shared and (a.protocol, a.published_port) == (b.protocol, b.published_port)
+    return is_shared and b.has(a.protocol, a.published_port)
 
 
 def _in_use(snapshot: Snapshot, port: PortSpec, holder: Task) -> str:

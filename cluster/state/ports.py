@@ -8,7 +8,7 @@ from cluster.model.https import settings as https
 from cluster.model.ids import NodeId, ServiceId
 from cluster.model.labels import PUBLISH_LABEL
 from cluster.model.node import GOSSIP_PORT, Role
-from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec
+from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec, each_port, port_keys
 from cluster.model.syntax.host_port import split_host_port
 from cluster.model.task import Task, is_ended, is_standalone, task_name
 from cluster.state.changes import AllocateService, AssignTask, BeginRun
@@ -49,7 +49,7 @@ def used_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
 def _workload_ports(snapshot: Snapshot) -> set[tuple[str, int]]:
     held = [port for service in snapshot.services.values() for port in published_ports(service)]
     held += (port for task, port in standalone_ports(snapshot) if is_binding(snapshot, task, port))
-    return {(port.protocol, port.published_port) for port in held}
+    return port_keys(held)
 
 
 def free_ports(snapshot: Snapshot, protocol: str, numbers: Iterable[int]) -> Iterator[int]:
@@ -81,18 +81,18 @@ def clashing_port(
     Returns:
         The first conflicting port and the service that publishes it, or None.
     """
-    requested = [p for p in ports if p.published_port]
+    requested = {(p.protocol, p.published_port): p for p in each_port(ports) if p.published_port}
     if not requested:
         return None
-    numbers = {port.published_port for port in requested}
     for other in snapshot.services.values():
         # Each write of a service runs this loop several times, so it avoids `published_ports`.
         allocated = other.endpoint.ports if other.endpoint else ()
+        if other.id == service_id:
+            continue
         for held in allocated + other.spec.ports:
-            if held.published_port not in numbers or other.id == service_id:
-                continue
-            for port in requested:
-                if _same(port, held):
+            for number in held.numbers:
+                port = requested.get((held.protocol, number))
+                if port is not None and PublishMode.INGRESS in (port.mode, held.mode):
                     return port, other
     return None
 
@@ -110,12 +110,12 @@ def port_holders(
         for number in (80, 443) if service.spec.https is not None else ():
             yield ("tcp", number), f"the HTTPS hostname of service {service.spec.name}"
     for ports, holder in everywhere:
-        for port in ports:
+        for port in each_port(ports):
             if port.mode is PublishMode.INGRESS:
                 yield (port.protocol, port.published_port), holder
     for other in neighbors(snapshot, task):
         if with_guests or other.guest is None:
-            for port in other.host_ports or ():
+            for port in each_port(other.host_ports or ()):
                 yield (port.protocol, port.published_port), task_name(other)
 
 
@@ -131,17 +131,13 @@ def has_lost_port(snapshot: Snapshot, change: AllocateService | AssignTask | Beg
         return False
     if isinstance(change, BeginRun):
         holders = port_holders(snapshot, snapshot.tasks[change.id])
-        return not _numbers(change.host_ports).isdisjoint(port for port, _ in holders)
+        return not port_keys(change.host_ports).isdisjoint(port for port, _ in holders)
     if isinstance(change, AssignTask):
         before, after = snapshot.tasks[change.id].host_ports or (), change.host_ports
     else:
         before, after = published_ports(snapshot.services[change.id]), change.endpoint.ports
-    chosen = _numbers(after) - _numbers(before)
+    chosen = port_keys(after) - port_keys(before)
     return bool(chosen and chosen & used_ports(snapshot))
-
-
-def _numbers(ports: Iterable[PortSpec]) -> set[tuple[str, int]]:
-    return {(it.protocol, it.published_port) for it in ports if it.published_port}
 
 
 def lacks_ingress(snapshot: Snapshot, ports: Iterable[PortSpec]) -> bool:
@@ -198,7 +194,7 @@ def _breaks_https(snapshot: Snapshot, service: Service, spec: ServiceSpec) -> bo
 
 def publishes_https_port(spec: ServiceSpec) -> bool:
     """Return whether a service publishes the port that the HTTPS proxy needs on every node."""
-    return ("tcp", https.PORT) in _numbers(spec.ports)
+    return any(port.has("tcp", https.PORT) for port in spec.ports)
 
 
 def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tuple[str, int]]:
@@ -225,7 +221,7 @@ def cluster_ports(snapshot: Snapshot, *, trusts_workers: bool = True) -> set[tup
 
 def cluster_port_error(snapshot: Snapshot, ports: Iterable[PortSpec]) -> str:
     """Return an error if a requested port is one of the `cluster_ports`, or an empty string."""
-    held = _numbers(ports) & cluster_ports(snapshot, trusts_workers=False)
+    held = port_keys(ports) & cluster_ports(snapshot, trusts_workers=False)
     if not held:
         return ""
     protocol, number = min(held)
@@ -253,15 +249,11 @@ def task_port_error(snapshot: Snapshot, service_id: ServiceId, ports: Iterable[P
     The tasks of `service_id`, the requesting service or guest, are ignored.
     """
     ingress = (port for port in ports if port.mode is PublishMode.INGRESS)
-    requested = {
-        (port.protocol, port.published_port)
-        for port in ingress
-        if port.published_port in TASK_PORTS
-    }
+    requested = {(protocol, n) for protocol, n in port_keys(ingress) if n in TASK_PORTS}
     for task in snapshot.tasks.values() if requested else ():
         if task.service == service_id or is_standalone(task) or is_ended(task.status.state):
             continue
-        for port in task.host_ports or ():
+        for port in each_port(task.host_ports or ()):
             if (port.protocol, port.published_port) in requested:
                 return (
                     f"port '{port.published_port}' is already in use by task "
@@ -330,8 +322,3 @@ def _check_guest_ingress(
         raise FailedPreconditionError(
             "guest needs ingress network, but no ingress network is present"
         )
-
-
-def _same(a: PortSpec, b: PortSpec) -> bool:
-    both_host = a.mode is PublishMode.HOST and b.mode is PublishMode.HOST
-    return (a.protocol, a.published_port) == (b.protocol, b.published_port) and not both_host

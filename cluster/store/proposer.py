@@ -71,6 +71,7 @@ def checked_command(changes: Sequence[Change], level: int) -> bytes:
     if len(command) > COMMAND_BYTES_MAX:
         raise InvalidArgumentError(
             f"request too large: it needs {len(command)} bytes in the Raft log, but at "
-            f"most {COMMAND_BYTES_MAX} are allowed"
+            f"most {COMMAND_BYTES_MAX} are allowed. Use fewer or shorter labels, variables and "
+            "ports, and put large values into a config"
         )
     return command

@@ -29,6 +29,7 @@ from dataplane.kernel.netlink import nft_dumps
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, Channel
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.rules import access_rules, nft
+from dataplane.kernel.rules.ingress_rules import port_runs
 from dataplane.plan import Network, NodePlan, Protocol
 
 _DEVICES = Path("/proc/thread-self/net/dev")
@@ -92,7 +93,7 @@ def _read_counters(directory: Path, plan: NodePlan) -> Counters:
         with contextlib.suppress(OSError):
             devices = run_in_namespace(names.network_path(directory, network), _read_devices)
             tunnels[network] = devices.get(names.NETWORK_TUNNEL, Transfer())
-    by_port = _read_sets(_port_of, has_ipv6=_has_ipv6(plan))
+    by_port = _read_sets(_target_reader(plan), has_ipv6=_has_ipv6(plan))
     return Counters(NamespaceCounters(tunnels, *by_port), sandboxes)
 
 
@@ -104,7 +105,9 @@ def _read_filtered(directory: Path, node: Path | None, plan: NodePlan) -> Filter
                 counts[key] = min(run_in_namespace(path, filters.dropped_packets), _COUNT_MAX)
         return counts
 
-    read_denied = partial(_read_set, access_rules.DENIED, _port_of, has_ipv6=_has_ipv6(plan))
+    read_denied = partial(
+        _read_set, access_rules.DENIED, _target_reader(plan), has_ipv6=_has_ipv6(plan)
+    )
     return FilteredPackets(
         read({it.id: names.sandbox_path(directory, it.id) for it in plan.sandboxes if it.policy}),
         read({it.name: names.network_path(directory, it.id) for it in plan.networks}),
@@ -120,7 +123,10 @@ def _read_backends(
     directory: Path, plan: NodePlan, targets: Collection[str]
 ) -> dict[str, set[frozenset[str]]]:
     found: dict[str, set[frozenset[str]]] = {}
+    within_ranges = _first_ports(plan)
     for target in targets:
+        if target in within_ranges:
+            continue
         scope, _, key = target.partition("/")
         if scope in set(Protocol):
             found[target] = {_read_chain(names.port_chain(scope, key))}
@@ -149,6 +155,20 @@ def _read_sandbox(networks: Sequence[Network], numbers: Sequence[int]) -> Namesp
     return NamespaceCounters(
         transfers, *_read_sets(target_of, has_ipv6=any(n.subnet6 for n in networks))
     )
+
+
+def _first_ports(plan: NodePlan) -> dict[str, str]:
+    """Map the later ports of each range to its first one, which names its chain and its counter."""
+    return {
+        port_target(port.protocol, port.port): port_target(first.protocol, first.port)
+        for first, *later in port_runs(plan.ports)
+        for port in later
+    }
+
+
+def _target_reader(plan: NodePlan) -> Callable[[bytes], str]:
+    firsts = _first_ports(plan)
+    return lambda key: firsts.get(port := _port_of(key), port)
 
 
 def _port_of(key: bytes) -> str:

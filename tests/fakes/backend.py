@@ -503,8 +503,8 @@ class MemoryBackend:
     def _reconcile_service(self, service: Service, state: Snapshot) -> list[Change]:
         if service.endpoint is None:
             free = {
-                it.protocol: free_ports(state, it.protocol, DYNAMIC_PORTS)
-                for it in service.spec.ports
+                protocol: free_ports(state, protocol, DYNAMIC_PORTS)
+                for protocol in {it.protocol for it in service.spec.ports}
             }
             endpoint = Endpoint(
                 tuple(

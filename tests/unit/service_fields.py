@@ -116,6 +116,7 @@ BASE_REQUEST: Json = {
 """The body of `POST /services/create` for the minimal service."""
 DERIVED = {
     "docker": "holds the request body itself, so that clients read back what they sent",
+    "ports.count": "set by the manager, which joins the ports of a large range",
     "task.is_init_declined": "records that `Init` was false, which is also its default",
     "task.is_image_local": "set by the manager, if the image was loaded",
     "task.networks.address": "set only by `--ip` of a standalone container",

@@ -2,7 +2,7 @@
 
 In a record with published ports, bit N of this little-endian bitmap is set if the task listens on
 the target of port N. In the record of a network, any value says that the task listens on some port.
-If the field is empty, the phase applies to all ports.
+If the field is empty, the phase applies to all ports. That is always so for a range.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -23,6 +23,8 @@ def announced(record: EndpointRecord, ports: Collection[tuple[str, int]]) -> tup
     """Return the phase and the bitmap for the record of a serving task that listens on `ports`."""
     if not record.ports:
         return Phase.SERVING, b"\x01"  # a VIP forwards all ports, so any of them suffices
+    if record.is_range:
+        return record.phase, b""
     bits = sum(1 << n for n, it in enumerate(record.ports) if (it.protocol, it.target) in ports)
     return record.phase, bits.to_bytes(ceil(len(record.ports) / 8), "little")
 
@@ -35,6 +37,9 @@ def split_by_port(endpoints: list[Endpoint]) -> list[Endpoint]:
 
 
 def _split(record: EndpointRecord) -> Iterator[EndpointRecord]:
+    if record.is_range:
+        yield record
+        return
     bits = int.from_bytes(record.open_ports, "little")
     for number, port in enumerate(record.ports):
         phase = record.phase

@@ -26,6 +26,7 @@ from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.memo import Memo, subset
 from dataplane.plan import Protocol, PublishedPort
+from dataplane.port_ranges import relayed
 from dataplane.proxy.routes import (
     UDP,
     V6,
@@ -272,6 +273,7 @@ def plain_ports(
     served = {(it.protocol, it.port): it for it in ports if it.protocol is not Protocol.SCTP}
     found: list[ProxyPort] = []
     for version in versions:
+        served = {key: served[key] for key in relayed(served)}
         found += memo.each(version, _plain_port, served, version).values()
     return tuple(found)
 

@@ -343,7 +343,8 @@ class PlanLoop:
             return ""
         is_rootless = not self._driver.has_reachable_ports
         for port in task.host_ports or ():
-            if any(
+            # A range may cover the host's ephemeral ports. It leaves those in use to the host.
+            if port.count == 1 and any(
                 (occupied.protocol, occupied.port) == (port.protocol, port.published_port)
                 and port.access.conflicts(occupied.bound, is_rootless=is_rootless)
                 for occupied in self._host_ports.ports

@@ -15,7 +15,7 @@ from cluster.agent.endpoints.conflicts import ResolvedEndpoints
 from cluster.agent.endpoints.gossip_view import Endpoint
 from cluster.model.assignment import ServiceInfo
 from cluster.model.ids import ServiceId
-from cluster.model.service import PublishMode
+from cluster.model.service import PublishMode, each_port
 from cluster.model.task import Task
 from dataplane.access import Access
 from dataplane.addressing import Address
@@ -59,7 +59,7 @@ def announced(endpoints: Iterable[Endpoint], resolved: ResolvedEndpoints) -> lis
 
 def assigned(service: ServiceInfo) -> Iterator[Statement]:
     """Yield the statements of a service in the node's own assignment."""
-    for port in service.endpoint.ports:
+    for port in each_port(service.endpoint.ports):
         if port.mode is PublishMode.INGRESS:
             key = (port.protocol, port.published_port)
             yield Statement(
@@ -77,7 +77,7 @@ def in_host_mode(
     """Yield the statements of the host-mode ports of a local task with this gateway address."""
     allocation = 0 if service is None else service.endpoint.allocation
     follows_firewall = service is None or service.follows_firewall
-    for port in task.host_ports or ():
+    for port in each_port(task.host_ports or ()):
         key = (port.protocol, port.published_port)
         yield Statement(key, task.service, allocation, port.access, address, follows_firewall)
 

@@ -63,6 +63,7 @@ def reachable_services(
     blocked = {
         backend.record.service_name
         for backend in (backends if occupied else ())
+        if not backend.record.is_range
         if any((port.protocol.value, port.published) in occupied for port in backend.record.ports)
     }
     return Reachable(frozenset(anywhere - blocked), frozenset(local - blocked))

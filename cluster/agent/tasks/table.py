@@ -80,11 +80,11 @@ class TaskTable:
         return None if self._received is None else self._received.services.get(task.service)
 
     def declared_ports(self, task: TaskId) -> set[tuple[str, int]]:
-        """Return the (protocol, target port) pairs that a task's service declares."""
+        """Return the (protocol, target port) pairs that a task's service declares, but no range."""
         runner = self.runners.get(task)
         service = None if runner is None else self._kept.services.get(runner.local.task.service)
         ports = () if service is None else service.endpoint.ports
-        found = {(port.protocol, port.target_port) for port in ports}
+        found = {(port.protocol, port.target_port) for port in ports if port.count == 1}
         return found | ({("tcp", service.https_port)} if service and service.https_port else set())
 
     def stop_delay(self, local: LocalTask) -> StopDelay:

@@ -9,7 +9,7 @@ from cluster.model.faults import Fault
 from cluster.model.https import settings as https
 from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
-from cluster.model.service import PortSpec, PublishMode, ServiceSpec, publishes_sctp
+from cluster.model.service import PortSpec, PublishMode, ServiceSpec, each_port, publishes_sctp
 from cluster.model.standalone import PortRequest
 from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label
 from cluster.model.task import Task
@@ -18,6 +18,7 @@ from cluster.state.firewall import Reports
 from cluster.state.guests import displaced_ports, guest_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family, shortened
+from dataplane.port_ranges import RELAYED_PORTS_MAX
 
 _ENABLE_IPV6 = "run `hivewire swarm update --ipv6-clients`"
 
@@ -62,8 +63,8 @@ def check_addresses_are_kept(current: ServiceSpec, new: ServiceSpec) -> None:
     """
     if STACK_LABEL not in current.labels:
         return
-    unbound = {it.published_port for it in new.ports if not it.access.addresses}
-    for port in current.ports:
+    unbound = {it.published_port for it in each_port(new.ports) if not it.access.addresses}
+    for port in each_port(current.ports):
         if port.access.addresses and port.published_port in unbound:
             label = port_label(port.published_port, ADDRESS)
             addresses = ",".join(shortened(port.access.addresses))
@@ -92,6 +93,13 @@ def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot
             f"{subject} is not served at its IPv6 addresses: {_ENABLE_IPV6}"
             for subject, access in _restrictions(spec).items()
             if of_family(access.addresses, IPV6)
+        )
+    if _serves_ipv6(snapshot) or any(it.description.is_rootless for it in snapshot.nodes.values()):
+        warnings += (
+            f"ports {port.text} are served only to IPv4 clients of nodes that run as root: for "
+            f"other clients, a range may have at most {RELAYED_PORTS_MAX} ports"
+            for port in spec.ports
+            if port.count > RELAYED_PORTS_MAX
         )
     nodes = _eligible(spec, snapshot) if publishes_sctp(spec) else []
     if without := sorted(node_name(it) for it in nodes if not it.description.has_sctp):
@@ -156,7 +164,7 @@ def _firewall_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
 
 
 def _restrictions(spec: ServiceSpec) -> dict[str, Access]:
-    found = {f"port {it.published_port}/{it.protocol}": it.access for it in spec.ports}
+    found = {f"port {it.text}": it.access for it in spec.ports}
     if spec.https is not None:
         found[f"label {HTTPS_LABEL}.{FROM}"] = Access(sources=spec.https.sources)
     return found

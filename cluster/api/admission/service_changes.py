@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from cluster.api.admission import retired_secrets
 from cluster.api.admission.bound_data import check_bound_data, unmounted_volume_warnings
+from cluster.api.admission.capacity import check_capacity
 from cluster.api.admission.egress_checks import check_egress, check_running_tasks
 from cluster.api.admission.hostnames import certificate_warnings, check_hostnames
 from cluster.api.admission.http_routing import routing_warnings
@@ -38,7 +39,12 @@ from cluster.control.admission import check_ports
 from cluster.control.constraints import parse_constraints
 from cluster.formats.engine_api.fields import Json, as_object
 from cluster.formats.engine_api.ignored_settings import ignored_setting_warnings
-from cluster.formats.engine_api.service_spec import read_service_spec, with_network_ids
+from cluster.formats.engine_api.service_spec import (
+    PORT_ENTRIES_MAX,
+    read_service_spec,
+    with_network_ids,
+    with_port_ranges,
+)
 from cluster.formats.engine_api.traefik import with_traefik_stop_delay
 from cluster.formats.images.reference import is_same_registry
 from cluster.model.access import loosened
@@ -50,6 +56,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import Meta, ServiceId, is_same_name, new_id
 from cluster.model.label_names import SCHEDULE_LABEL, STACK_LABEL
+from cluster.model.protocol_level import LEVEL
 from cluster.model.service import (
     HOST_FIREWALLS,
     Service,
@@ -288,7 +295,14 @@ def _resolve(spec: ServiceSpec, snapshot: Snapshot) -> ServiceSpec:
     targets = [networks[str(a.target)].id for a in spec.task.networks]
     if len(targets) != len(set(targets)):
         raise InvalidArgumentError("invalid networks: the same network is listed more than once")
-    return with_network_ids(spec, {name: network.id for name, network in networks.items()})
+    spec = with_network_ids(spec, {name: network.id for name, network in networks.items()})
+    current = _current_spec(spec, snapshot)
+    if current is not None and current.ports == spec.ports:
+        return spec  # an earlier release stored each port, and another form would be a change
+    # COMPAT(0.6): that release reads only single ports. Too many fail with "finish the upgrade".
+    if 0 < snapshot.level < LEVEL and len(spec.ports) <= PORT_ENTRIES_MAX:
+        return spec
+    return with_port_ranges(spec)
 
 
 def check_spec(
@@ -308,6 +322,7 @@ def check_spec(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
+    check_capacity(spec, service_id, snapshot)
     check_ingress(spec, snapshot)
     check_reachable(spec, _current_spec(spec, snapshot), snapshot)
     try:

@@ -133,9 +133,7 @@ def _taken_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
             for conflict in port_conflicts(node.description, port)
         ]
         if conflicts:
-            text = (
-                f"port {port.published_port}/{port.protocol} is in use on {abbreviated(conflicts)}"
-            )
+            text = f"port {port.text} is in use on {abbreviated(conflicts)}"
             found.append(f"{text}: the port will not be served there until it is free")
     return found
 
@@ -144,7 +142,8 @@ def _gossip_ports(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:
     return [
         f"port {port} is the gossip port of {abbreviated(names)}, and publishing it can disrupt "
         "gossip there: publish another port, or change the daemon's setting `gossip-port`"
-        for port in sorted({port.published_port for port in spec.ports})
+        for port in sorted({node.gossip_port for node in snapshot.nodes.values()})
+        if any(port in it.numbers for it in spec.ports)
         if (names := [node_name(it) for it in snapshot.nodes.values() if it.gossip_port == port])
     ]
 
@@ -157,7 +156,7 @@ def abbreviated(nodes: list[str]) -> str:
 
 def _low_ports(spec: ServiceSpec, facts: EngineInfo) -> list[str]:
     low = [
-        f"{port.published_port}/{port.protocol}"
+        port.text
         for port in spec.ports
         if port.mode is PublishMode.INGRESS and 0 < port.published_port < facts.published_port_min
     ]

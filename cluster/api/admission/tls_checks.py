@@ -7,7 +7,7 @@ from cluster.control.certificates.tls_nodes import terminates_tls
 from cluster.model.errors import FailedPreconditionError
 from cluster.model.https.settings import LABEL, Https
 from cluster.model.node import Availability, NodeState, node_name
-from cluster.model.service import ServiceSpec
+from cluster.model.service import ServiceSpec, each_port
 from cluster.state.snapshot import Snapshot
 
 
@@ -71,7 +71,7 @@ def bypass_messages(spec: ServiceSpec) -> list[str]:
         f"service {spec.name} also publishes its port {https.port}, where {LABEL}.client-ca and "
         f"{LABEL}.from do not apply: unpublish it and set {LABEL}.port={https.port}, or list its "
         f"clients in the label hivewire.port.{port.published_port or 'PORT'}.from"
-        for port in spec.ports
+        for port in each_port(spec.ports)
         if (port.protocol, port.target_port) == ("tcp", https.port)
         and not port.access.is_restricted
     ]

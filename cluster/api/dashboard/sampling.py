@@ -30,6 +30,7 @@ from cluster.api.dashboard.reports import (
 from cluster.api.swarm.log_collector import has_output
 from cluster.model.ids import TaskId
 from cluster.model.node import Resource
+from cluster.model.service import each_port
 from cluster.model.syntax.host_port import host_port
 from cluster.runtime.base import TaskUsage
 from dataplane.driver import NamespaceCounters, port_target, vip_target
@@ -269,7 +270,7 @@ def _owners(agent: AgentView, local: LocalTasks) -> CounterOwners:
         targets |= dict.fromkeys(targets_of(info.endpoint), info.id)
     tasks = local.assignment.tasks.values()
     for task in tasks:
-        for port in task.host_ports or ():
+        for port in each_port(task.host_ports or ()):
             targets.setdefault(port_target(port.protocol, port.published_port), task.service)
     return CounterOwners({task.id: task.service for task in tasks}, targets)
 

@@ -73,6 +73,7 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
 from cluster.state.volumes import all_bindings
+from dataplane.port_ranges import format_range
 
 type _Networks = Mapping[NetworkId, Network]
 _ON_THE_WAY = (ReplicaCondition.STARTING, ReplicaCondition.OPENING)
@@ -250,8 +251,9 @@ def _addresses6(addresses: Mapping[str, str], networks: _Networks) -> dict[str, 
 
 def _describe_port(port: PortSpec) -> str:
     access = describe_access(port.access).replace(",", ", ")  # lets long lists wrap
+    published = format_range(port.published_port, port.count) if port.published_port else "*"
     return (
-        f"{port.published_port or '*'}:{port.target_port}/{port.protocol}"
+        f"{published}:{format_range(port.target_port, port.count)}/{port.protocol}"
         + (" (host)" if port.mode is PublishMode.HOST else "")
         + (f" {access}" if access else "")
     )

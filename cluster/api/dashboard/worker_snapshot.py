@@ -114,9 +114,10 @@ def _attached(task: Task, network: NetworkId, record: EndpointRecord) -> Task:
 
 
 def _extended(known: Endpoint, network: NetworkId, record: EndpointRecord) -> Endpoint:
+    count = len(record.ports) if record.is_range else 1
     ports = (
-        PortSpec(p.protocol.value, p.target, p.published, access=record.access)
-        for p in record.ports
+        PortSpec(p.protocol.value, p.target, p.published, access=record.access, count=count)
+        for p in record.ports[::count]
         if p.published != PUBLISHED_BY_HOSTNAME
     )
     vips = () if record.vip is None else (VirtualAddress(network, str(record.vip)),)

@@ -16,7 +16,7 @@ from cluster.control.slots import is_ready
 from cluster.model.cluster import ENCRYPTED_PATH_PORT
 from cluster.model.labels import LINK_LOCAL_LABEL, Balance
 from cluster.model.network import MTU_OPTION
-from cluster.model.service import PortSpec, Service
+from cluster.model.service import PortSpec, Service, each_port
 from cluster.model.task import Task
 from dataplane.kernel.names import RESOLVER_LISTENER
 from dataplane.kernel.pmtu import SIZES
@@ -211,7 +211,7 @@ def _published(case: Case, service: Service | None) -> PortSpec | None:
     """Return the port that a service publishes under the target's number, if any."""
     key = (case.target.protocol, case.target.port)
     ports = service.endpoint.ports if service and service.endpoint else ()
-    return next((it for it in ports if (it.protocol, it.published_port) == key), None)
+    return next((it for it in each_port(ports) if it.has(*key)), None)
 
 
 def check_connection(case: Case, probe: ProbeResult) -> Step:

@@ -18,7 +18,7 @@ from cluster.formats.images.image import Image, ImageConfig
 from cluster.model.assignment import Assignment
 from cluster.model.container import NodeNetwork, command_line, is_container_image
 from cluster.model.network import Network, SubnetSpec
-from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode
+from cluster.model.service import NetworkAttachmentSpec, PortSpec, PublishMode, each_port
 from cluster.model.standalone import ProcessHistory
 from cluster.model.syntax.units import human_duration
 from cluster.model.task import (
@@ -350,12 +350,12 @@ def _open_ports(container: Container) -> list[tuple[int, str]]:
     """
     task = container.task
     service = container.assignment.services.get(task.service)
-    routed = () if service is None else service.endpoint.ports
+    routed = () if service is None else each_port(service.endpoint.ports)
     found = {(number, protocol) for protocol, number in container.config.exposed_ports}
     exposed = verbatim_config(task.container).fields("ExposedPorts").raw()
     found |= {(number, protocol) for protocol, number in map(read_port, exposed)}
     found |= {(p.target_port, p.protocol) for p in routed if p.mode is PublishMode.INGRESS}
-    return sorted(found - {(p.target_port, p.protocol) for p in task.host_ports or ()})
+    return sorted(found - {(p.target_port, p.protocol) for p in each_port(task.host_ports or ())})
 
 
 def ports_of(container: Container) -> list[Json]:
@@ -369,7 +369,7 @@ def ports_of(container: Container) -> list[Json]:
             "PublicPort": port.published_port,
             "Type": port.protocol,
         }
-        for port in container.task.host_ports or ()
+        for port in each_port(container.task.host_ports or ())
         for address in _host_addresses(port)
     ]
     return bound + [{"PrivatePort": n, "Type": protocol} for n, protocol in _open_ports(container)]
@@ -381,7 +381,7 @@ def _port_map(container: Container) -> Mapping[str, object]:
     found: dict[str, list[Json] | None] = {
         f"{number}/{protocol}": None for number, protocol in _open_ports(container)
     }
-    for port in container.task.host_ports or ():
+    for port in each_port(container.task.host_ports or ()):
         key = f"{port.target_port}/{port.protocol}"
         for address in _host_addresses(port):
             binding: Json = {"HostIp": address, "HostPort": str(port.published_port)}

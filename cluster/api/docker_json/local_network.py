@@ -15,6 +15,7 @@ from cluster.model.assignment import Assignment, ClusterInfo, NodeInfo
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import Network
 from cluster.model.node import NodeState
+from cluster.model.service import each_port
 from cluster.model.syntax.text import printable
 from cluster.model.task import container_id, is_ended, task_name
 
@@ -102,7 +103,10 @@ def services_view(
         ports = assignment.services[key].endpoint.ports if key in assignment.services else ()
         services[entry.name] = {
             "VIP": entry.vip,
-            "Ports": [f"Target: {it.target_port}, Publish: {it.published_port}" for it in ports],
+            "Ports": [
+                f"Target: {port.target_port}, Publish: {port.published_port}"
+                for port in each_port(ports)
+            ],
             "LocalLBIndex": 0,
             "Tasks": [
                 {

@@ -15,7 +15,7 @@ from cluster.model.errors import ForbiddenError, InvalidArgumentError, Unimpleme
 from cluster.model.ids import NetworkId, NodeId
 from cluster.model.network import ENCRYPTED_OPTION, MTU_OPTION, Network, NetworkSpec, SubnetSpec
 from cluster.model.node import Node, NodeState
-from cluster.model.service import Endpoint
+from cluster.model.service import Endpoint, each_port
 from cluster.model.task import Attachment, Task, TaskState, task_name
 from cluster.state.snapshot import Snapshot
 
@@ -292,7 +292,8 @@ def _services(network_id: NetworkId, snapshot: Snapshot) -> Json:
         services[service.spec.name] = {
             "VIP": vips[0] if vips else "",
             "Ports": [
-                f"Target: {p.target_port}, Publish: {p.published_port}" for p in endpoint.ports
+                f"Target: {p.target_port}, Publish: {p.published_port}"
+                for p in each_port(endpoint.ports)
             ],
             "LocalLBIndex": 0,
             "Tasks": [

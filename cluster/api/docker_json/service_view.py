@@ -2,8 +2,6 @@
 
 from collections.abc import Sequence
 
-import msgspec
-
 from cluster.api.docker_json.job_status import job_status_view
 from cluster.control.progress.convergence import Convergence
 from cluster.control.progress.replicas import ReplicaCounts
@@ -14,6 +12,7 @@ from cluster.formats.engine_api.health import health_check_view
 from cluster.formats.engine_api.mounts import mount_view
 from cluster.formats.engine_api.node_network import NODE_NETWORK_IDS, dns_options_view
 from cluster.formats.engine_api.service_defaults import normalized_spec, replace_network_targets
+from cluster.formats.engine_api.service_spec import stored_json
 from cluster.formats.engine_api.updates import update_config_view, update_status_view
 from cluster.formats.engine_api.values import nanoseconds, timestamp
 from cluster.model.access import AccessPolicy, access_policy, service_names
@@ -32,6 +31,7 @@ from cluster.model.service import (
     Service,
     ServiceSpec,
     TaskSpec,
+    each_port,
 )
 from cluster.state.https import acme_certificates
 from cluster.state.local_images import copies_wanted, live_copies, local_specs
@@ -141,7 +141,7 @@ def _certificate(certificate: AcmeCertificate, now: float) -> Json:
 
 def spec_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
     """Return a service spec as Swarm would store it, optionally with all default values."""
-    view = normalized_spec(as_object(msgspec.json.decode(spec.docker)) or {})
+    view = normalized_spec(stored_json(spec))
     replace_network_targets(view, lambda text: NODE_NETWORK_IDS.get(text, text))
     if not insert_defaults:
         return view
@@ -267,10 +267,10 @@ def _endpoint(service: Service, snapshot: Snapshot) -> Json:
         return {"Spec": {}}
     spec: Json = {"Mode": service.spec.endpoint_mode.value}
     if service.spec.ports:
-        spec["Ports"] = [port_view(p) for p in service.spec.ports]
+        spec["Ports"] = [port_view(p) for p in each_port(service.spec.ports)]
     view: Json = {"Spec": spec}
     if endpoint.ports:
-        view["Ports"] = [port_view(p) | access_view(p) for p in endpoint.ports]
+        view["Ports"] = [port_view(p) | access_view(p) for p in each_port(endpoint.ports)]
     if endpoint.virtual_addresses and service.spec.endpoint_mode is EndpointMode.VIP:
         view["VirtualIPs"] = [
             {"NetworkID": vip.network, "Addr": with_prefix(vip.address, vip.network, snapshot)}

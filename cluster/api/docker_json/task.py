@@ -15,7 +15,7 @@ from cluster.formats.engine_api.generic_resources import generic_resources_view
 from cluster.formats.engine_api.values import timestamp
 from cluster.model.ids import NetworkId, ServiceId
 from cluster.model.node import port_conflicts
-from cluster.model.service import PublishMode, TaskSpec
+from cluster.model.service import PublishMode, TaskSpec, each_port
 from cluster.model.syntax.text import printable
 from cluster.model.task import (
     Attachment,
@@ -115,7 +115,7 @@ def _taken_ports(task: Task, snapshot: Snapshot) -> str:
     if service is None or node is None or task.status.state is not TaskState.RUNNING:
         return ""
     names = ", ".join(
-        f"{port.published_port}/{port.protocol}{conflict}"
+        f"{port.text}{conflict}"
         for port in (service.endpoint.ports if service.endpoint else ())
         if port.mode is PublishMode.INGRESS
         for conflict in port_conflicts(node.description, port)
@@ -160,5 +160,5 @@ def _status(task: Task, snapshot: Snapshot) -> Json:
             "ExitCode": status.exit_code,
         }
     ports = task.host_ports if status.state is TaskState.RUNNING else ()
-    view["PortStatus"] = {"Ports": [port_view(port) for port in ports]} if ports else {}
+    view["PortStatus"] = {"Ports": [port_view(port) for port in each_port(ports)]} if ports else {}
     return view

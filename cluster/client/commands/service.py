@@ -33,6 +33,7 @@ from cluster.client.terminal.progress import POLL_PERIOD_S, wait_until_converged
 from cluster.client.terminal.target import find_task
 from cluster.client.terminal.values import filters as parse_filters
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.engine_api.port_lists import printed_ranges
 from cluster.formats.engine_api.spec_differences import without_empty_values
 from cluster.model.label_names import MANUAL, SCHEDULE_LABEL
 
@@ -89,7 +90,7 @@ def mode_of(item: JsonObject) -> str:
 
 def _ports(item: JsonObject) -> list[str]:
     ports = (port for port in item.items("Endpoint.Ports") if port.text("PublishMode") != "host")
-    return [text for port in ports for text in format_port(port)]
+    return [text for port in printed_ranges(ports) for text in format_port(port)]
 
 
 def _row(item: JsonObject, *, full: bool) -> dict[str, str]:

@@ -6,6 +6,7 @@ import click
 
 from cluster.client.terminal.values import bound_ports
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.engine_api.port_lists import numbers_text
 from cluster.model.syntax.port_labels import (
     ADDRESS,
     HostBinding,
@@ -29,9 +30,11 @@ def read_publish(
     """
     found = bound_ports(texts)
     ports: list[Port] = []
+    seen: set[tuple[object, ...]] = set()
     for port, address in found:
-        if not address or port not in ports:
+        if not address or tuple(port.items()) not in seen:
             ports.append(port)
+            seen.add(tuple(port.items()))
     try:
         return ports, with_addresses(labels, (_binding(*each) for each in found))
     except ValueError as error:
@@ -76,8 +79,9 @@ def updated_port_labels(
 
 
 def format_port(port: JsonObject) -> list[str]:
-    """Format an item of `Endpoint.Ports` for `service ls`, once for each of its addresses."""
-    rest = f"{port.number('PublishedPort')}->{port.number('TargetPort')}/{port.text('Protocol')}"
+    """Format an item of `printed_ranges` for `service ls`, once for each of its addresses."""
+    published, target = numbers_text(port, "PublishedPort"), numbers_text(port, "TargetPort")
+    rest = f"{published}->{target}/{port.text('Protocol')}"
     note = " (restricted)" if port.texts("Sources") else ""
     hosts = [f"[{it}]" if ":" in it else it for it in port.texts("Addresses")] or ["*"]
     return [f"{host}:{rest}{note}" for host in hosts]

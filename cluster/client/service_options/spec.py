@@ -18,8 +18,9 @@ from cluster.client.service_options.publish import read_publish, updated_port_la
 from cluster.client.service_options.repeated import apply_repeated_options
 from cluster.client.service_options.single import apply_single_options
 from cluster.client.terminal.input_file import input_variables
-from cluster.client.terminal.values import key_values, networks
+from cluster.client.terminal.values import key_values, networks, port_numbers
 from cluster.formats.engine_api.json_object import JsonObject
+from dataplane.port_ranges import format_ranges
 
 _LABELS = "Labels"
 _NETWORKS = "TaskTemplate.Networks"
@@ -168,19 +169,23 @@ def _change_names(spec: Spec, added: list[str], removed: list[str]) -> None:
 def _change_ports(spec: Spec, new: list[str], removed: list[str]) -> None:
     added, _ = read_publish(new, {})
     if added or removed:
-        gone = {(n.partition("/")[0], n.partition("/")[2] or "tcp") for n in removed}
+        gone = {
+            (protocol or "tcp", number)
+            for numbers, _, protocol in (text.partition("/") for text in removed)
+            for number in port_numbers(numbers, numbers)
+        }
         published = JsonObject(spec).items(_PORTS)
         _check_published(gone, published)
+        again = {(a["Protocol"], a["TargetPort"], a.get("PublishedPort", 0)) for a in added}
         kept: list[JsonObject] = []
         for port in published:
             protocol = port.text("Protocol") or "tcp"
-            is_gone = (str(port.number("TargetPort")), protocol) in gone
-            is_replaced = any(
-                a["Protocol"] == protocol
-                and a["TargetPort"] == port.number("TargetPort")
-                and a.get("PublishedPort", 0) == port.number("PublishedPort")
-                for a in added
-            )
+            is_gone = (protocol, port.number("TargetPort")) in gone
+            is_replaced = (
+                protocol,
+                port.number("TargetPort"),
+                port.number("PublishedPort"),
+            ) in again
             if not is_gone and not is_replaced:
                 kept.append(port)
         put(spec, _PORTS, [*(port.raw() for port in kept), *added])
@@ -189,11 +194,11 @@ def _change_ports(spec: Spec, new: list[str], removed: list[str]) -> None:
             put(spec, _LABELS, changed)
 
 
-def _check_published(gone: set[tuple[str, str]], published: Sequence[JsonObject]) -> None:
+def _check_published(gone: set[tuple[str, int]], published: Sequence[JsonObject]) -> None:
     """Raise `click.UsageError` if a port to be removed is not published by the service."""
-    targets = {(str(p.number("TargetPort")), p.text("Protocol") or "tcp") for p in published}
-    for number, protocol in sorted(gone - targets):
-        known = ", ".join(sorted("/".join(port) for port in targets)) or "none"
+    targets = {(p.text("Protocol") or "tcp", p.number("TargetPort")) for p in published}
+    for protocol, number in sorted(gone - targets):
+        known = format_ranges(targets) or "none"
         raise click.UsageError(
             f"port {number}/{protocol} is not published: --publish-rm expects a target port "
             f"(this service has {known})"

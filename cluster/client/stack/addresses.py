@@ -5,7 +5,11 @@ from collections.abc import Iterator, Mapping
 from cluster.client.connection.api import Client
 from cluster.client.terminal.hostnames import format_hostnames
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.engine_api.port_lists import numbers_text, printed_ranges
 from cluster.model.syntax.host_port import host_port
+
+_RANGE_PORTS_MIN = 5
+"""Fewer consecutive ports are separate addresses, which a user may want to open."""
 
 
 def address_lines(
@@ -35,21 +39,24 @@ def _ports(service: JsonObject) -> list[JsonObject]:
 def _published(daemon: Client, service: JsonObject, hosts: Mapping[str, str]) -> Iterator[str]:
     """Yield the ports of the routing mesh on one node, and those in host mode on their nodes."""
     meshed = [it for it in _ports(service) if it.text("PublishMode") != "host"]
-    for port in meshed:
+    for port in printed_ranges(meshed, _RANGE_PORTS_MIN):
         yield from _addresses(port, next(iter(hosts.values()), "*"), " (or any other node)")
     if len(meshed) == len(_ports(service)):
         return
     query = {"filters": {"service": [service.text("ID")], "desired-state": ["running"]}}
+    declared = {_key(it): it for it in _ports(service)}
     for task in daemon.get("/tasks", query).items():
-        for port in task.items("Status.PortStatus.Ports"):
-            if port.text("PublishMode") == "host" and task.text("NodeID") in hosts:
-                declared = (it for it in _ports(service) if _is_same(it, port))
-                merged = next(declared, port).fields() | port.fields()
-                yield from _addresses(JsonObject(merged), hosts[task.text("NodeID")], "")
+        merged = [
+            JsonObject(declared.get(_key(port), port).fields() | port.fields())
+            for port in task.items("Status.PortStatus.Ports")
+            if port.text("PublishMode") == "host" and task.text("NodeID") in hosts
+        ]
+        for port in printed_ranges(merged, _RANGE_PORTS_MIN):
+            yield from _addresses(port, hosts[task.text("NodeID")], "")
 
 
-def _is_same(declared: JsonObject, port: JsonObject) -> bool:
-    return all(declared.get(it) == port.get(it) for it in ("PublishedPort", "Protocol"))
+def _key(port: JsonObject) -> tuple[str, int]:
+    return port.text("Protocol"), port.number("PublishedPort")
 
 
 def _addresses(port: JsonObject, node_address: str, note: str) -> Iterator[str]:
@@ -58,5 +65,5 @@ def _addresses(port: JsonObject, node_address: str, note: str) -> Iterator[str]:
     restriction = " (restricted)" if port.texts("Sources") else ""
     own = port.texts("Addresses")
     for host in own or [node_address]:
-        address = host_port(host, port.number("PublishedPort"))
+        address = host_port(host, numbers_text(port, "PublishedPort"))
         yield f"{address}{protocol}{'' if own else note}{restriction}"

@@ -19,6 +19,8 @@ from cluster.client.swarm_import.source import (
     supported,
 )
 from cluster.formats.engine_api.fields import Fields, Json
+from cluster.formats.engine_api.port_lists import COUNT, with_ranges
+from dataplane.port_ranges import RANGE_PORTS_MIN, format_range
 
 NO_NETWORK = "bridge"
 """Network to list in the Compose file for a service that has no networks in the Swarm.
@@ -61,8 +63,10 @@ class StackFile:
             key = key.removeprefix(f"{self._name}_")
         # Keep the ports that Swarm assigned automatically, because clients may depend on them.
         ports = service.fields("Endpoint").items("Ports")
+        ports = ports or spec.fields("EndpointSpec").items("Ports")
+        ranges = with_ranges((it.raw() for it in ports), RANGE_PORTS_MIN)
         self._sections["services"][key] = write_service(spec) | non_empty(
-            ports=list(map(self._port, ports or spec.fields("EndpointSpec").items("Ports"))),
+            ports=[self._port(Fields(it)) for it in ranges],
             networks=self._attachments(spec, key),
             volumes=list(map(self._mount, container.items("Mounts"))),
             configs=[self._config(r) for r in container.items("Configs") if r.has("File")],
@@ -92,7 +96,13 @@ class StackFile:
     def _port(self, port: Fields) -> Json:
         published = port.integer("PublishedPort")
         shifted: Json = {"published": published + self._port_offset} if published else {}
-        return shifted | renamed(port, target="TargetPort", protocol="Protocol", mode="PublishMode")
+        entry = shifted | renamed(
+            port, target="TargetPort", protocol="Protocol", mode="PublishMode"
+        )
+        if count := port.integer(COUNT):
+            entry["published"] = format_range(published + self._port_offset, count)
+            entry["target"] = format_range(port.integer("TargetPort"), count)
+        return entry
 
     def _attachments(self, spec: Fields, service: str) -> Json:
         """Return a service's `networks`, and declare them. `service` is its key in the file."""

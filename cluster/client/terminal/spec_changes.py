@@ -14,6 +14,8 @@ from typing import cast
 
 from cluster.formats.engine_api.allowlist import VISIBLE, visible
 from cluster.formats.engine_api.fields import Json, as_list, as_object
+from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.engine_api.port_lists import COUNT, numbers_text, printed_ranges
 from cluster.formats.engine_api.spec_differences import Difference, differences
 from cluster.model.syntax.text import short_image
 
@@ -48,7 +50,9 @@ def _lines(place: Place, difference: Difference) -> Iterator[str]:
     place = (*place, *(key for key in difference.path if not isinstance(key, Heading)))
     is_list = all(it is None or as_list(it) is not None for it in (old, new))
     old_items, new_items = as_list(old) or [], as_list(new) or []
-    if name == "Env" and is_list:
+    if name == "EndpointSpec.Ports" and is_list:
+        yield from (f"{name}: {it}" for it in _port_lines(place, old_items, new_items))
+    elif name == "Env" and is_list:
         yield from _variable_lines(old_items, new_items)
     elif is_list and _shown(place, old or new) is not None:
         yield from (f"{name}: {it}" for it in _item_lines(place, old_items, new_items))
@@ -82,14 +86,37 @@ def _variable_lines(old: Sequence[object], new: Sequence[object]) -> Iterator[st
             yield f"Env: {sign} {name}"
 
 
+def _port_lines(place: Place, old: Sequence[object], new: Sequence[object]) -> Iterator[str]:
+    """Describe ranges as a Compose file does, and then the single ports."""
+    before, after = (printed_ranges(map(JsonObject, it), length_min=3) for it in (old, new))
+    was, will_be = ({_range_text(it) for it in ports if it.get(COUNT)} for ports in (before, after))
+    yield from (f"- {it}" for it in sorted(was - will_be))
+    yield from (f"+ {it}" for it in sorted(will_be - was))
+    old, new = ([it.fields() for it in ports if not it.get(COUNT)] for ports in (before, after))
+    if old != new or was == will_be:
+        yield from _item_lines(place, old, new)
+
+
+def _range_text(port: JsonObject) -> str:
+    numbers = f"{numbers_text(port, 'PublishedPort')}:{numbers_text(port, 'TargetPort')}"
+    notes = (port.text("PublishMode"), port.text("Name"))
+    return " ".join((f"{numbers}/{port.text('Protocol') or 'tcp'}", *filter(None, notes)))
+
+
 def _item_lines(place: Place, old: Sequence[object], new: Sequence[object]) -> Iterator[str]:
     """Describe the items of a list. An item that differs only in hidden fields has the sign `~`."""
-    gone = [_shown(place, it) for it in old if it not in new]
-    added = [_shown(place, it) for it in new if it not in old]
-    yield from (f"- {_text(it)}" for it in gone if it not in added)
-    yield from (f"{'~' if it in gone else '+'} {_text(it)}" for it in added)
+    before, after = set(map(_key, old)), set(map(_key, new))
+    gone = [_shown(place, it) for it in old if _key(it) not in after]
+    added = [_shown(place, it) for it in new if _key(it) not in before]
+    changed = set(map(_key, gone)) & set(map(_key, added))
+    yield from (f"- {_text(it)}" for it in gone if _key(it) not in changed)
+    yield from (f"{'~' if _key(it) in changed else '+'} {_text(it)}" for it in added)
     if not gone and not added:
         yield "order changed"
+
+
+def _key(value: object) -> str:
+    return json.dumps(value, sort_keys=True)
 
 
 def _text(value: object) -> str:

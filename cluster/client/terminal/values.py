@@ -93,8 +93,8 @@ def _ports(text: str) -> list[tuple[dict[str, object], str]]:
     address, published, target, protocol = split_short_port(text)
     if not address and text.count(":") > 1:  # typically an unset variable
         raise click.UsageError(f"invalid port {text!r}: the host address is empty")
-    targets = _range(target, text)
-    publisheds = _range(published, text) if published else [0] * len(targets)
+    targets = port_numbers(target, text)
+    publisheds = port_numbers(published, text) if published else [0] * len(targets)
     if len(targets) != len(publisheds):
         raise click.UsageError(
             f"invalid port {text!r}: the published and target ranges must have the same number of "
@@ -128,7 +128,8 @@ def _port(target: int, published: int, protocol: str, mode: str) -> dict[str, ob
     return {**port, "PublishMode": mode}
 
 
-def _range(text: str, whole: str) -> list[int]:
+def port_numbers(text: str, whole: str) -> list[int]:
+    """Parse `PORT` or `FIRST-LAST`, which is part of the option `whole`."""
     first, dash, last = text.partition("-")
     start = _number(first, whole)
     end = _number(last, whole) if dash else start

@@ -48,6 +48,8 @@ from cluster.model.service import (
     Service,
     ServiceSpec,
     VirtualAddress,
+    each_port,
+    port_keys,
 )
 from cluster.model.task import Attachment, Task, TaskState, is_ended
 from cluster.state.changes import (
@@ -396,9 +398,9 @@ class _Endpoints:
         return tuple(found)
 
     def _published(self, service: Service) -> tuple[PortSpec, ...] | AllocationFailure:
-        chosen = {(p.protocol, p.published_port) for p in service.spec.ports}
+        chosen = port_keys(service.spec.ports)
         held = service.endpoint.ports if service.endpoint else ()
-        spare = [p for p in held if (p.protocol, p.published_port) not in chosen]
+        spare = [p for p in each_port(held) if (p.protocol, p.published_port) not in chosen]
         found: list[PortSpec] = []
         for port in service.spec.ports:
             if port.mode is PublishMode.HOST and not port.published_port:

@@ -10,7 +10,7 @@ from cluster.control.slots import should_run
 from cluster.model.generic_resources import GenericResource, named_units, select_units
 from cluster.model.ids import NodeId, ServiceId, TaskId
 from cluster.model.node import Node
-from cluster.model.service import Resources
+from cluster.model.service import Resources, port_keys
 from cluster.model.task import Task, TaskState, is_ended
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS, Group
@@ -19,9 +19,9 @@ from dataplane.addressing import GATEWAY_HOSTS
 _NO_RESOURCES = Resources()
 
 
-def host_port_keys(task: Task) -> list[tuple[str, int]]:
+def host_port_keys(task: Task) -> set[tuple[str, int]]:
     """Return the (protocol, port) pairs that the task occupies on its node."""
-    return [(it.protocol, it.published_port) for it in task.host_ports or () if it.published_port]
+    return port_keys(task.host_ports or ())
 
 
 @dataclass(slots=True, eq=False)

@@ -16,7 +16,7 @@ from cluster.model.container import is_container_image
 from cluster.model.faults import IMAGE_STORE, TASK_DIRECTORIES, has_hung_disk
 from cluster.model.ids import NodeId
 from cluster.model.node import Availability, Condition, Feature, can_start_tasks, go_architecture
-from cluster.model.service import PortSpec, Resources, publishes_sctp
+from cluster.model.service import PortSpec, Resources, port_keys, publishes_sctp
 from cluster.model.task import Reason, Task, can_use_ipv6
 from cluster.state.ports import TASK_PORTS, used_ports
 from cluster.state.snapshot import Snapshot
@@ -55,13 +55,13 @@ class HostPortChooser:
         ports = task.host_ports
         if not ports:
             return ()
-        if any((port.protocol, port.published_port) in on_node for port in ports):
+        if on_node and any((port.protocol, n) in on_node for port in ports for n in port.numbers):
             return None
         if all(port.published_port for port in ports):
             return ports
         start = crc32(task.id.encode()) % len(TASK_PORTS)
         numbers = chain(TASK_PORTS[start:], TASK_PORTS[:start])
-        taken = self._reserved | on_node | {(it.protocol, it.published_port) for it in ports}
+        taken = self._reserved | on_node | port_keys(ports)
         chosen: list[PortSpec] = []
         for port in ports:
             free = (number for number in numbers if (port.protocol, number) not in taken)

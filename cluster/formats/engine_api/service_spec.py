@@ -15,12 +15,17 @@ from cluster.formats.engine_api.fields import UINT64_MAX, Fields, Json, as_objec
 from cluster.formats.engine_api.generic_resources import read_generic_reservations
 from cluster.formats.engine_api.log_driver import read_log_driver
 from cluster.formats.engine_api.node_network import find_node_network, split_networks
+from cluster.formats.engine_api.port_lists import with_ranges, without_ranges
 from cluster.formats.engine_api.request_keys import (
     SERVICE_SPEC,
     canonical,
     reject_misplaced_protections,
 )
-from cluster.formats.engine_api.service_defaults import normalized_spec, replace_network_targets
+from cluster.formats.engine_api.service_defaults import (
+    normalized_spec,
+    objects_at,
+    replace_network_targets,
+)
 from cluster.formats.engine_api.traefik import with_traefik_stop_delay
 from cluster.formats.engine_api.updates import read_update_config
 from cluster.formats.engine_api.values import check_dns_name, check_service_name
@@ -43,10 +48,14 @@ from cluster.model.service import (
     ServiceMode,
     ServiceSpec,
     TaskSpec,
+    as_ranges,
 )
 from cluster.model.syntax.host_port import PORT_MAX
 from cluster.model.volume import check_node_bound, check_shared_volumes
+from dataplane.port_ranges import RANGE_PORTS_MIN
 
+PORT_ENTRIES_MAX = 5000
+"""Maximum number of a service's published ports, apart from ranges. They fit one Raft entry."""
 REPLICAS_MAX = 10_000
 """Maximum number of replicas per service. A larger number is most likely a typo."""
 CPU_NANOS_MIN = 1_000_000
@@ -283,6 +292,14 @@ def _check_ports(ports: list[PortSpec]) -> None:
     published = [(p.protocol, p.published_port) for p in ports if p.published_port]
     if len(published) != len(set(published)):
         raise InvalidArgumentError(f"{_INVALID}EndpointSpec: duplicate published ports provided")
+    # The kernel cannot shift a range, so it needs a rule for each port that changes its number.
+    entries = sum(1 if it.published_port == it.target_port else it.count for it in as_ranges(ports))
+    if entries > PORT_ENTRIES_MAX:
+        raise InvalidArgumentError(
+            f"too many published ports: {entries}, but the limit is {PORT_ENTRIES_MAX}. A range "
+            "counts as one port if it has the same numbers inside the container, as in "
+            "49152-65535:49152-65535/udp"
+        )
 
 
 def _choice[Member: (EndpointMode, PublishMode, RestartCondition)](
@@ -295,6 +312,26 @@ def _choice[Member: (EndpointMode, PublishMode, RestartCondition)](
         return kind(text)
     except ValueError:
         raise InvalidArgumentError(f"invalid {kind.__name__}: {text!r}") from None
+
+
+def with_port_ranges(spec: ServiceSpec) -> ServiceSpec:
+    """Return a copy of a service spec that stores each large range of ports as one entry."""
+    ports = as_ranges(spec.ports)
+    if len(ports) == len(spec.ports):
+        return spec
+    value = as_object(msgspec.json.decode(spec.docker)) or {}
+    for endpoint in objects_at(value, "EndpointSpec"):
+        endpoint["Ports"] = with_ranges(objects_at(endpoint, "Ports"), RANGE_PORTS_MIN)
+    return replace(spec, ports=ports, docker=msgspec.json.encode(value).decode())
+
+
+def stored_json(spec: ServiceSpec) -> Json:
+    """Return a service spec as its client has sent it, with each port listed."""
+    value = as_object(msgspec.json.decode(spec.docker)) or {}
+    for endpoint in objects_at(value, "EndpointSpec"):
+        if ports := objects_at(endpoint, "Ports"):
+            endpoint["Ports"] = without_ranges(ports)
+    return value
 
 
 def with_network_ids(spec: ServiceSpec, ids: Mapping[str, NetworkId]) -> ServiceSpec:

@@ -14,6 +14,7 @@ from enum import StrEnum
 
 from cluster.formats.engine_api.fields import Json
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.engine_api.port_lists import numbers_text, printed_ranges
 from cluster.formats.engine_api.spec_differences import differences
 from cluster.formats.engine_api.spec_fields import CONTAINER, is_job_spec, purpose_of_spec
 from cluster.model.label_names import SCHEDULE_LABEL
@@ -184,9 +185,9 @@ def risks(live: JsonObject, new: JsonObject) -> Iterator[str]:
         if mount.text("Source") and not mount.flag("ReadOnly"):
             yield f"it writes to {mount.text('Source')}, which older software may not read"
     published = {it.number("PublishedPort") for it in live.items("EndpointSpec.Ports")}
-    for port in new.items("EndpointSpec.Ports"):
-        if port.number("PublishedPort") not in published:
-            yield f"its port {port.number('TargetPort')} would be published again"
+    ports = new.items("EndpointSpec.Ports")
+    for port in printed_ranges(it for it in ports if it.number("PublishedPort") not in published):
+        yield f"its port {numbers_text(port, 'TargetPort')} would be published again"
 
 
 def default_target(releases: Sequence[Release], current: Release | None) -> Release | None:

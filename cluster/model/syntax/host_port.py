@@ -6,7 +6,7 @@ Source: RFC 3986 section 3.2.2.
 PORT_MAX = 65535
 
 
-def host_port(host: str, port: int) -> str:
+def host_port(host: str, port: int | str) -> str:
     """Return `host:port`, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 

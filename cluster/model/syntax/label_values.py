@@ -17,6 +17,7 @@ from cluster.model.label_names import READY_LABEL
 from cluster.model.syntax.units import parse_duration_ns
 from dataplane.access import IpNetwork
 
+_QUOTED_CHARS_MAX = 200
 DURATION_S_MAX = 24 * 3600.0
 _IPV4_MAPPED = IPv6Network("::ffff:0:0/96")
 
@@ -89,7 +90,8 @@ def read_labels[Settings](settings: type[Settings], labels: Mapping[str, str]) -
             continue
         values[field] = label.syntax.parse(text)
         if values[field] is None:
-            quoted = "" if label.name == READY_LABEL else f" {text!r}"  # a command is private
+            is_private = label.name == READY_LABEL  # a command
+            quoted = "" if is_private or len(text) > _QUOTED_CHARS_MAX else f" {text!r}"
             raise InvalidArgumentError(
                 f"invalid label {label.name}{quoted}: expected {label.syntax.expected}"
             )

@@ -351,7 +351,7 @@ def usable_challenges(snapshot: Snapshot) -> tuple[ChallengeType, ...]:
     own TLS handshake would fail TLS-ALPN-01.
     """
     ports = (port for service in snapshot.services.values() for port in service.spec.ports)
-    if any((port.protocol, port.published_port) == ("tcp", REDIRECT_PORT) for port in ports):
+    if any(port.has("tcp", REDIRECT_PORT) for port in ports):
         return (ChallengeType.TLS_ALPN,)
     if trusted_proxies_of(service.spec.https for service in snapshot.services.values()):
         return (ChallengeType.HTTP, ChallengeType.TLS_ALPN)

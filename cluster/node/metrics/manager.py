@@ -11,7 +11,7 @@ from cluster.dispatch.sessions.server import ServerStats
 from cluster.model.labels import Balance
 from cluster.model.network import MTU_OPTION, Network
 from cluster.model.node import Condition, NodeState, current_conditions
-from cluster.model.service import PublishMode
+from cluster.model.service import PublishMode, each_port
 from cluster.model.task import TaskState
 from cluster.state.local_images import copies_wanted, images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
@@ -159,7 +159,7 @@ def _ports(state: Snapshot) -> dict[tuple[str, str], float]:
     found = Counter(
         (port.protocol, port.mode)
         for service in state.services.values()
-        for port in service.spec.ports
+        for port in each_port(service.spec.ports)
     )
     return {(p.value, m.value): found[p.value, m] for p, m in product(Protocol, PublishMode)}
 

@@ -87,22 +87,24 @@ IPv4 lists Alibaba Cloud, Azure and Oracle Cloud. IPv6 lists AWS, Google Cloud, 
 and Scaleway, followed by the IPv4 entries behind the NAT64 prefix (RFC 6052).
 """
 
+type _Target = tuple[Address, Protocol, int]
+
 
 def sets(family: Family) -> dict[str, tuple[str, str]]:
     """Return the nftables sets that the packet filter uses: name -> (keyword, type declaration)."""
-    targets = ("set", f"type {family.address_type} . inet_proto . inet_service")
+    targets = ("set", f"type {family.address_type} . inet_proto . inet_service{nft.RANGES}")
     return {
         "ingress_targets": targets,
-        "proxy_targets": targets,
+        "proxy_targets": ("set", f"type {family.address_type} . inet_proto . inet_service"),
         "tls_marks": ("set", "type mark"),
         "excluded_marks": ("set", nft.bounded("type mark", NODE_INDEX_MAX)),
         "tls_addresses": ("set", f"type {family.address_type}"),
         "link_local_clients": ("set", f"type {family.address_type}"),
-        "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
+        "restricted_targets": ("set", f"type {family.address_type} . inet_service{nft.RANGES}"),
         "node_addresses": ("set", f"type {family.address_type}"),
         "cluster_ports": ("set", "type inet_proto . inet_service"),
         "gossip_endpoints": ("set", f"type {family.address_type} . inet_service"),
-        "needed_ports": ("set", "type inet_proto . inet_service"),
+        "needed_ports": ("set", f"type inet_proto . inet_service{nft.RANGES}"),
         "port_owners": targets,
         "hidden_clients": (
             "set",
@@ -122,43 +124,46 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
     proxy = ingress_address(rules.base.index, pool)
     nodes = rules.node_addresses.union(peer.address for peer in rules.peers)
 
-    def targets(found: Iterable[tuple[Address, Protocol, int]]) -> frozenset[str]:
-        return frozenset(
-            f"{family.pooled(address)} . {protocol} . {port}"
+    def targets(found: Iterable[_Target]) -> list[_Target]:
+        return [
+            (family.pooled(address), protocol, port)
             for address, protocol, port in found
             if not (family.is_ipv6 and address == proxy)  # proxies call each other over IPv4
-        )
+        ]
 
+    restricted = [
+        (backend.address, backend.port)
+        for port in rules.ports
+        if port.access.is_restricted and port.protocol is Protocol.TCP
+        for backend in port.backends
+        if backend.node_index == rules.base.index
+    ]
+    restricted += ((address, port) for address, _, port in rules.proxy_targets)
     return {
-        "ingress_targets": targets(rules.ingress_targets),
-        "proxy_targets": targets(rules.proxy_targets),
+        "ingress_targets": nft.target_elements(targets(rules.ingress_targets)),
+        "proxy_targets": frozenset(
+            f"{a} . {kind} . {n}" for a, kind, n in targets(rules.proxy_targets)
+        ),
         "tls_marks": frozenset(f"{MARK + index:#x}" for index in rules.tls_nodes),
         "excluded_marks": frozenset(f"{MARK + index:#x}" for index in rules.excluded_nodes),
         "tls_addresses": frozenset(
             str(family.pooled(ingress_address(index, pool))) for index in rules.tls_nodes
         ),
         "link_local_clients": frozenset(str(family.pooled(a)) for a in rules.link_local_clients),
-        "restricted_targets": frozenset(
-            f"{family.pooled(backend.address)} . {backend.port}"
-            for port in rules.ports
-            if port.access.is_restricted and port.protocol is Protocol.TCP
-            for backend in port.backends
-            if backend.node_index == rules.base.index
-        )
-        | {f"{family.pooled(address)} . {port}" for address, _, port in rules.proxy_targets},
+        "restricted_targets": nft.port_elements((family.pooled(a), n) for a, n in restricted),
         "node_addresses": frozenset(map(str, family.select(nodes))),
         "cluster_ports": frozenset(f"{kind} . {port}" for kind, port in rules.cluster_ports),
         "gossip_endpoints": frozenset(
             f"{a} . {port}" for a, port in rules.gossip_endpoints if a.version == family.version
         ),
-        "needed_ports": frozenset(f"{k} . {n}" for k, n in rules.needed_ports if n in SNAT_PORTS),
+        "needed_ports": nft.port_elements(it for it in rules.needed_ports if it[1] in SNAT_PORTS),
         "hidden_clients": frozenset(
             f"{subnet} . {family.pooled(task)}"
             for subnet, task in rules.hidden_clients
             if subnet.version == family.version
         ),
-        "port_owners": frozenset(
-            f"{a} . {kind} . {n}" for a, kind, n in rules.port_owners if a.version == family.version
+        "port_owners": nft.target_elements(
+            owner for owner in rules.port_owners if owner[0].version == family.version
         ),
     }
 
@@ -328,8 +333,12 @@ def _target(family: Family) -> str:
     return f"{family.ip} daddr . meta l4proto . th dport"
 
 
+def _ranged(family: Family) -> str:
+    return f"{family.ip} daddr . {nft.L4_PROTOCOL} . th dport"
+
+
 def _forward(base: Base, family: Family) -> list[str]:
-    to_backend = f"{_target(family)} @proxy_targets {_target(family)} != @ingress_targets"
+    to_backend = f"{_target(family)} @proxy_targets {_ranged(family)} != @ingress_targets"
     from_excluded = f"ct mark {IS_MARKED} iifname {TUNNEL} ct mark @excluded_marks"
     to_node = f"{family.ip} daddr @node_addresses"
     to_gossip = f"meta l4proto {{ tcp, udp }} {family.ip} daddr . th dport @gossip_endpoints"
@@ -362,7 +371,7 @@ def _from_tunnel(base: Base, family: Family) -> list[str]:
     return [
         f"{family.ip} saddr {own_subnet(base, family)} drop",
         f"ct mark @tls_marks {_target(family)} @proxy_targets accept",
-        f"ct mark {IS_MARKED} {_target(family)} @ingress_targets accept",
+        f"ct mark {IS_MARKED} {_ranged(family)} @ingress_targets accept",
         "drop",
     ]
 
@@ -390,7 +399,7 @@ def _quoted(interface: str) -> str:
 def _input_new(base: Base, family: Family) -> list[str]:
     subnet = own_subnet(base, family)
     pool = family.pooled_subnet(base.pool)
-    unserved = "meta l4proto . th dport @rejected fib daddr type local"
+    unserved = f"{nft.L4_PROTOCOL} . th dport @rejected fib daddr type local"
     return [
         f"iifname {TUNNEL} {family.icmp} type echo-request accept",  # path MTU probes
         # The HTTPS proxy recognizes the nodes that terminate TLS by their addresses.

@@ -45,10 +45,11 @@ In a cluster with a dual-stack network, the same code also renders an `ip6` tabl
 Source: nft(8); linux/Documentation/networking/tproxy.rst.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from ipaddress import IPv4Address
 from itertools import chain
+from operator import attrgetter
 
 from dataplane.addressing import (
     INGRESS_VNI,
@@ -90,6 +91,7 @@ from dataplane.kernel.rules.filter_rules import (
 )
 from dataplane.memo import Memo
 from dataplane.plan import Peer, Protocol, PublishedPort
+from dataplane.port_ranges import format_range, runs
 from dataplane.state import Base, IngressRules
 
 EGRESS_TABLE_NAME = f"netdev {TABLE}"
@@ -99,7 +101,11 @@ _ZONE = 0x4000
 """Base of the conntrack zone IDs. The entry node's index is added to it."""
 _VNI = "@th,96,24"
 """Expression for the VNI, which follows the 8-byte UDP header and 4 bytes of flags (RFC 7348)."""
-_BALANCE = "fib daddr type local meta l4proto . th dport vmap @ports"
+_BALANCE = f"fib daddr type local {nft.L4_PROTOCOL} . th dport vmap @ports"
+_SETTINGS = attrgetter(
+    *(it.name for it in fields(PublishedPort) if it.name not in ("port", "backends"))
+)
+"""Returns the fields that all ports of a range have in common."""
 
 type _Elements = Mapping[str, frozenset[str]]
 """The elements of nftables sets and maps in nft syntax, by name."""
@@ -178,6 +184,8 @@ class Rendered:
     """Hash of everything except the targets and `shadowed`."""
     shadowed: shadow_rules.Elements
     """The contents of the table of `shadow_rules`."""
+    spare: range
+    """The result of `snat_rules.spare_ports`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,8 +207,11 @@ def render(rules: IngressRules, kernel: KernelFeatures, memo: Memo | None = None
 
 def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered:
     host = _Host(kernel, rules.has_firewall)
+    ranges = memo.call("", port_runs, rules.ports)
+    firsts = [run[0] for run in ranges]
+    counts = {(run[0].protocol, run[0].port): len(run) for run in ranges if len(run) > 1}
     targets = {
-        family: tuple(filter(None, memo.map(family, _target, rules.ports, host, family)))
+        family: tuple(filter(None, memo.map(family, _target, firsts, host, family, counts)))
         for family in node_families(rules.base)
     }
     # The packet filter refers to no other ports.
@@ -211,9 +222,10 @@ def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered
     frame = memo.call("", _frame, framed, kernel)
     ports = (rules.needed_ports, rules.shared_ports, rules.port_owners)
     shadowed = memo.call("", shadow_rules.elements, *ports)
+    spare = memo.call("", snat_rules.spare_ports, needed)
     parts = [it.description for it in chain(*targets.values())]
-    digest = nft.digest(frame, [*parts, memo.call("", shadow_rules.full, shadowed)])
-    return Rendered(rules, kernel, targets, digest, frame, shadowed)
+    digest = nft.digest(frame, [*parts, memo.call("", shadow_rules.full, shadowed, spare)])
+    return Rendered(rules, kernel, targets, digest, frame, shadowed, spare)
 
 
 def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
@@ -226,8 +238,24 @@ def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
     return nft.digest(example, peers + shared)
 
 
-def _target(port: PublishedPort, host: _Host, family: Family) -> nft.Target | None:
+def port_runs(ports: Iterable[PublishedPort]) -> list[list[PublishedPort]]:
+    """Group the ports that share one chain: the ranges that keep their numbers in the tasks."""
+
+    def place(port: PublishedPort) -> tuple[Hashable, int]:
+        if any(it.port != port.port for it in port.backends):
+            return id(port), port.port
+        addresses = tuple(int(it.address) for it in port.backends)
+        return (addresses, _SETTINGS(port)), port.port
+
+    return runs(ports, place)
+
+
+def _target(
+    port: PublishedPort, host: _Host, family: Family, counts: Mapping[tuple[Protocol, int], int]
+) -> nft.Target | None:
     """Return the load balancer of one published port, or None if it needs no rule in `family`.
+
+    If `counts` has the port, it is the first of a range. Its rules translate only the address.
 
     For TCP port 8080 with two backends, the key is `tcp . 8080`, and `nft.Target.rules` writes:
 
@@ -245,11 +273,17 @@ def _target(port: PublishedPort, host: _Host, family: Family) -> nft.Target | No
     guard = access_rules.guard(port.access, family, port.reserved)
     if host.has_firewall and port.follows_firewall:
         guard += (host_firewall_rules.ASK,)
+    count = counts.get((port.protocol, port.port), 1)
     return nft.Target(
         chain=port_chain(port.protocol, port.port),
-        key=f"{port.protocol} . {port.port}",
+        key=f"{port.protocol} . {format_range(port.port, count)}",
         match=f"meta l4proto {port.protocol} {syn_timeout}",
-        backends=tuple(f"{family.pooled(b.address)} . {b.port}" for b in port.backends),
+        backends=tuple(
+            f"{family.pooled(b.address)} . {b.port}"
+            if count == 1
+            else str(family.pooled(b.address))
+            for b in port.backends
+        ),
         may_be_datagrams=port.protocol is Protocol.UDP,
         hashed=f"{family.ip} saddr",
         buckets=bucket_table(tuple(b.address for b in port.backends)) if is_sticky else (),
@@ -258,7 +292,7 @@ def _target(port: PublishedPort, host: _Host, family: Family) -> nft.Target | No
 
 
 def _balancer(family: Family) -> nft.Balancer:
-    return nft.Balancer(family.table, "ports", "inet_proto . inet_service", "rejected")
+    return nft.Balancer(family.table, "ports", "inet_proto . inet_service", "rejected", nft.RANGES)
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
@@ -273,7 +307,7 @@ def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
     generation = nft.chain_block(nft.generation_chain(rendered.digest), [])
     first = [*generation, *nft.datagrams_block(is_new=is_new)]
     tables = _tables(rendered.rules, rendered.kernel, rendered.targets, first, rotation)
-    return tables + shadow_rules.full(rendered.shadowed)
+    return tables + shadow_rules.full(rendered.shadowed, rendered.spare)
 
 
 def build(rendered: Rendered, rotation: int, *, is_new: bool) -> tuple[str, ...]:
@@ -355,6 +389,11 @@ def delta(before: Rendered, after: Rendered, rotation: int) -> tuple[str, ...]:
     old, new = before.rules, after.rules
     commands = _generation("delete", before)
     changes = list(shadow_rules.changes(before.shadowed, after.shadowed))
+    if before.spare != after.spare:
+        commands += shadow_rules.spare_port_changes(after.spare)
+        for family in after.targets:
+            for name, rules in snat_rules.chains(new.base, family, after.spare).items():
+                commands += nft.replace_rules(family.table, name, rules)
     for family, targets in after.targets.items():
         if before.frame != after.frame:
             commands.extend(_frame_changes(old, new, family))
@@ -401,6 +440,7 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
     output_raw = nft.chain_block("output_raw", untracked, "type filter hook output priority -300")
     # Resets and ICMP errors that the node sends for a sandbox also return via the entry node.
     output_marking = [_RESTORE_MARK, *from_proxy, _BY_SOURCE]
+    source_nat = snat_rules.chains(rules.base, family, snat_rules.spare_ports(rules.needed_ports))
     blocks = [
         *filter_rules.presence_block(),
         *(() if family.is_ipv6 else nft.chain_block("foreign_vxlan", _foreign_vxlan(rules))),
@@ -425,7 +465,7 @@ def _hooks(rules: IngressRules, family: Family, kernel: KernelFeatures) -> list[
         ),
         *nft.chain_block("output_nat", _balance(family), "type nat hook output priority -100"),
         *filter_rules.blocks(rules, family, kernel.proxy_matches, output_marking),
-        *snat_rules.blocks(rules.base, family),
+        *(line for name, it in source_nat.items() for line in nft.chain_block(name, it)),
         *nft.chain_block(
             "postrouting_nat",
             [*_COUNTING, *_sources(rules.base, family)],

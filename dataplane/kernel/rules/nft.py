@@ -34,9 +34,11 @@ from enum import Enum
 from functools import cached_property
 from itertools import batched
 
+from dataplane.addressing import Address
 from dataplane.affinity import BUCKETS, SEED
 from dataplane.kernel.names import GENERATION
 from dataplane.memo import differing
+from dataplane.port_ranges import format_range, runs
 
 DATAGRAMS = "datagrams"
 """Name of the nftables set that becomes non-empty once its table has load-balanced a UDP packet.
@@ -63,6 +65,10 @@ DYNAMIC = "flags dynamic,timeout; gc-interval 10m"
 The kernel scans such a set once a second, even if nothing in it can expire, and accepts another
 interval only with the flag `timeout`. Elements still expire only if they are given a timeout.
 """
+RANGES = "; flags interval"
+"""Appended to the declaration of a set whose elements come from `port_elements`."""
+L4_PROTOCOL = "ct protocol"
+"""The protocol in a lookup in a set with `RANGES`, where nft 1.0.6 miscompiles `meta l4proto`."""
 _SYN_SENT_S = 2
 """Conntrack timeout for an unanswered SYN. Clients retransmit after 1 s and after another 2 s (RFC
 6298), so the second retransmission is load-balanced again.
@@ -147,6 +153,8 @@ class Balancer:
     key_type: str
     rejected: str
     """Name of the nftables set of VIPs or ports that have no backends and reject connections."""
+    flags: str = ""
+    """Appended to the declarations of `map` and `rejected`."""
 
 
 class Step(Enum):
@@ -225,6 +233,19 @@ def set_block(name: str, kind: str, elements: Sequence[str], keyword: str = "set
     return [f" {keyword} {name} {{", f"  {kind}", *filled, " }"]
 
 
+def port_elements(ports: Iterable[tuple[object, int]]) -> frozenset[str]:
+    """Return set elements for pairs of a key's first fields and a port, with one for each range."""
+    found = runs(set(ports), lambda port: port)
+    return frozenset(f"{run[0][0]} . {format_range(run[0][1], len(run))}" for run in found)
+
+
+def target_elements(targets: Iterable[tuple[Address, str, int]]) -> frozenset[str]:
+    """Like `port_elements`, for triples of an address, a protocol and a port."""
+    found = runs(targets, lambda it: (it[:2], it[2]))
+    firsts = ((*run[0], len(run)) for run in found)
+    return frozenset(f"{a} . {kind} . {format_range(n, count)}" for a, kind, n, count in firsts)
+
+
 def bounded(declaration: str, size: int) -> str:
     """Add a size limit to a set's declaration, for which the kernel uses a faster hash table."""
     return f"{declaration}; size {max(size, 1)}"
@@ -283,12 +304,12 @@ def balancer_blocks(balancer: Balancer, targets: Sequence[Target], rotation: int
     served = [target for target in targets if target.backends]
     rejected = [target.key for target in targets if not target.backends]
     verdicts = [f"{target.key} : goto {target.chain}" for target in served]
-    blocks = set_block(balancer.rejected, f"type {balancer.key_type}", rejected)
+    blocks = set_block(balancer.rejected, f"type {balancer.key_type}{balancer.flags}", rejected)
     for name in (BALANCED, REFUSED):
         blocks.extend(set_block(name, f"type {balancer.key_type}; {DYNAMIC}", ()))
     for target in served:
         blocks.extend(chain_block(target.chain, target.rules(rotation)))
-    kind = f"type {balancer.key_type} : verdict"
+    kind = f"type {balancer.key_type} : verdict{balancer.flags}"
     blocks.extend(set_block(balancer.map, kind, verdicts, "map"))
     return blocks
 
@@ -312,7 +333,9 @@ def changes(
 def steps(before: Sequence[Target], after: Sequence[Target]) -> list[list[tuple[Step, Target]]]:
     """Return one list of steps for each target that was added, changed or removed."""
     old, new = ({it.key: it for it in targets} for targets in differing(before, after))
-    pairs = ((old.get(key), new.get(key)) for key in sorted(old.keys() | new.keys()))
+    # Removals come first, because a new range of ports may overlap an old one.
+    keys = (*sorted(old.keys() - new.keys()), *sorted(new))
+    pairs = ((old.get(key), new.get(key)) for key in keys)
     return [list(_change(was, will_be)) for was, will_be in pairs if was != will_be]
 
 

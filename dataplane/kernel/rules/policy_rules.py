@@ -24,6 +24,7 @@ from dataplane.kernel.names import FILTER_TABLE, NETWORK_TUNNEL, interface_name,
 from dataplane.kernel.rules import flow_rules, nft
 from dataplane.kernel.rules.family import IPV4, IPV6, Family
 from dataplane.policy import Policy, SourceCheck, SourceFilter
+from dataplane.port_ranges import runs
 
 POLICY_TABLE = f"inet {FILTER_TABLE}"
 SOURCE_TABLE = f"bridge {FILTER_TABLE}"
@@ -84,7 +85,9 @@ class Table:
 @lru_cache(maxsize=_RENDERED_MAX)
 def policy_table(policy: Policy) -> Table:
     """Return the table that enforces a policy in a sandbox."""
-    ports = frozenset(f"{protocol} . {port}" for protocol, port in policy.published)
+    found = runs(sorted(policy.published), lambda port: port)
+    ports = frozenset(f"{run[0][0]} . {run[0][1]}" for run in found if len(run) == 1)
+    ranges = [f"{run[0][0]} dport {run[0][1]}-{run[-1][1]}" for run in found if len(run) > 1]
     sets = {"published": ("type inet_proto . inet_service", ports)}
     accepted, refused = list[str](), list[str]()
     for family in (IPV4, IPV6):
@@ -105,6 +108,7 @@ def policy_table(policy: Policy) -> Table:
         # Connections to a port that is no longer published may finish, as without a policy.
         f"{uplink} ct state established accept",
         f"{uplink} meta l4proto . th dport @published accept",
+        *(f"{uplink} {match} accept" for match in ranges),
         "ct state related accept",
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
         # A reset in response to a late segment would end one of the task's own connections.

@@ -35,7 +35,7 @@ _DISPLACED_MAX = 3000
 """Limit on the recorded flows of each family. Further flows from needed ports are only dropped."""
 _DISPLACED_S = 120
 """How long a flow is recorded. It exceeds the usual retry intervals, such as NTP's 64 s."""
-_SOURCE = "meta l4proto . th sport"
+_SOURCE = f"{nft.L4_PROTOCOL} . th sport"
 _PORT_TYPE = "inet_proto . inet_service"
 
 Elements = Mapping[str, frozenset[str]]
@@ -49,14 +49,12 @@ def elements(
 ) -> Elements:
     """Return the sets for `IngressRules.needed_ports`, `shared_ports` and `port_owners`."""
     found = {
-        "needed_ports": frozenset([f"{protocol} . {port}" for protocol, port in needed]),
-        "shared_ports": frozenset([f"{protocol} . {port}" for protocol, port in shared]),
+        "needed_ports": nft.port_elements(needed),
+        "shared_ports": nft.port_elements(shared),
     }
     for family in (IPV4, IPV6):
-        found[f"owners_{family.ip}"] = frozenset(
-            f"{address} . {protocol} . {port}"
-            for address, protocol, port in owners
-            if address.version == family.version
+        found[f"owners_{family.ip}"] = nft.target_elements(
+            owner for owner in owners if owner[0].version == family.version
         )
     return found
 
@@ -64,11 +62,11 @@ def elements(
 NO_ELEMENTS = elements(frozenset(), frozenset(), frozenset())
 
 
-def full(contents: Elements) -> str:
-    """Return nftables commands that create or replace the table."""
+def full(contents: Elements, spare: range) -> str:
+    """Return nftables commands that create or replace the table, given the `spare_ports`."""
     body: list[str] = []
     for name in ("needed_ports", "shared_ports"):
-        body += nft.set_block(name, f"type {_PORT_TYPE}", sorted(contents[name]))
+        body += nft.set_block(name, f"type {_PORT_TYPE}{nft.RANGES}", sorted(contents[name]))
     retry: list[str] = []
     owners: list[str] = []
     record: list[str] = []
@@ -76,7 +74,8 @@ def full(contents: Elements) -> str:
         ip = family.ip
         address = family.address_type
         name = f"owners_{ip}"
-        body += nft.set_block(name, f"type {address} . {_PORT_TYPE}", sorted(contents[name]))
+        kind = f"type {address} . {_PORT_TYPE}{nft.RANGES}"
+        body += nft.set_block(name, kind, sorted(contents[name]))
         flows = f"type {address} . {_PORT_TYPE} . {address} . inet_service"
         limits = nft.expiring(_DISPLACED_S, _DISPLACED_MAX)
         body += nft.set_block(f"displaced_{ip}", f"{flows}; {limits}", ())
@@ -91,13 +90,18 @@ def full(contents: Elements) -> str:
         f"{FROM_OUTSIDE} {_SOURCE} @shared_ports accept",
         f"ct status snat {_SOURCE} @needed_ports goto discard",
     ]
-    body += nft.chain_block("displace", into_range("masquerade to "))
+    body += nft.chain_block("displace", into_range("masquerade to ", spare))
     body += nft.chain_block("discard", [*record, "drop"])
     # The lowest priority for NAT. The kernel skips the chains after the first that translates.
     body += nft.chain_block("retried", retry, "type nat hook postrouting priority -199")
     # All source NAT happens at priority 100, also that of iptables-legacy.
     body += nft.chain_block("translated", check, "type filter hook postrouting priority 101")
     return nft.replace_table(SHADOW_TABLE, body)
+
+
+def spare_port_changes(spare: range) -> list[str]:
+    """Return the commands that make the table use other `spare_ports`."""
+    return nft.replace_rules(SHADOW_TABLE, "displace", into_range("masquerade to ", spare))
 
 
 def changes(before: Elements, after: Elements) -> Iterator[list[str]]:
@@ -112,4 +116,4 @@ def changes(before: Elements, after: Elements) -> Iterator[list[str]]:
 def _flow(family: Family) -> str:
     """Return the key of a flow, which source NAT does not change as long as it keeps the port."""
     original = f"ct original {family.ip}"
-    return f"{original} saddr . {_SOURCE} . {original} daddr . th dport"
+    return f"{original} saddr . meta l4proto . th sport . {original} daddr . th dport"

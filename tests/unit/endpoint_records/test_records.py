@@ -22,6 +22,7 @@ from cluster.endpoint_records.records import (
     decode_untrusted,
     encode,
     encode_body,
+    port_range,
 )
 from cluster.endpoint_records.tokens import TOKEN_BYTES
 from cluster.model.ids import ServiceId, TaskId
@@ -111,7 +112,9 @@ def test_deep_nesting_is_rejected() -> None:
 
 
 def test_fields_of_a_later_version_are_ignored() -> None:
-    complete = replace(record(1), follows_firewall=True)  # the last field
+    complete = replace(
+        record(1), ports=port_range(RecordPort(Protocol.UDP, 1, 1), 40), is_range=True
+    )  # the last field
     body = msgspec.msgpack.decode(encode_body(complete))
     later = msgspec.msgpack.encode([*body, {"new": 1}])
     assert decode_body_untrusted(later, Phase.SERVING) == complete

@@ -48,6 +48,7 @@ OTHERS: dict[str, object] = {
     "traffic": TrafficSettings(Balance.LOCAL),
     "access": Access(sources=("192.0.2.0/24",)),
     "follows_firewall": True,
+    "is_range": True,
 }
 SET_BY_THE_NODE = ("phase", "serves_ipv6", "open_ports", "readiness")
 TRUE = SIGNER.allocate(A, "net1", "t1", encode_body(RECORD))

@@ -12,6 +12,7 @@ from cluster.client.terminal.output import Table, ago, image_name, short, show, 
 from cluster.client.terminal.service_status import readiness_text, slot_of
 from cluster.client.terminal.values import filters as parse_filters
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.engine_api.port_lists import numbers_text, printed_ranges
 from cluster.model.label_names import STACK_LABEL
 
 _HEADERS = {
@@ -109,7 +110,8 @@ def _row(item: JsonObject, name: str, nodes: Mapping[str, str], *, full: bool) -
         "CurrentState": f"{state} {ago(item.text('Status.Timestamp')).lower()}".strip() + note,
         "Error": f'"{error}"' if error else "",
         "Ports": ", ".join(
-            f"*:{p.number('PublishedPort')}->{p.number('TargetPort')}/{p.text('Protocol')}"
-            for p in item.items("Status.PortStatus.Ports")
+            f"*:{numbers_text(p, 'PublishedPort')}->{numbers_text(p, 'TargetPort')}"
+            f"/{p.text('Protocol')}"
+            for p in printed_ranges(item.items("Status.PortStatus.Ports"))
         ),
     }

@@ -406,7 +406,7 @@ def test_new_table_is_split_into_transactions_only_if_it_is_large(
     node = replace(
         NODE,
         ports=tuple(replace(TCP, port=1 + it, balancing=balancing) for it in range(count)),
-        needed_ports=frozenset((Protocol.UDP, 1 + it) for it in range(needed)),
+        needed_ports=frozenset((Protocol.UDP, 1 + 2 * it) for it in range(needed)),
     )
 
     assert (len(ingress_rules.build(render(node), 0, is_new=True)) > 1) == is_split
@@ -477,3 +477,18 @@ def test_refusals_are_delayed_only_if_a_running_task_may_have_cached_names(
     text = egress_rules.replace("task", egress(entry), is_running=True)
 
     assert ("settling { tcp" in text) == is_delayed
+
+
+def test_old_range_is_removed_before_its_parts_are_added() -> None:
+    def rendered(numbers) -> ingress_rules.Rendered:
+        ports = (
+            replace(TCP, port=n, backends=tuple(replace(it, port=n) for it in TCP.backends))
+            for n in numbers
+        )
+        return render(replace(NODE, ports=tuple(ports)))
+
+    (text,) = ingress_rules.delta(rendered(range(100, 1000)), rendered(range(100, 200)), 0)
+    assert text.index("delete element ip hivewire ports { tcp . 100-999 ") < text.index(
+        "add element ip hivewire ports { tcp . 100-199 "
+    )
+    assert text.count("add chain ip hivewire port_") == 1
