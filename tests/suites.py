@@ -137,6 +137,11 @@ SUBJECT_SUITES = {
         "setup-test",
         f"{_PYTEST} tests/system/streams {_SHOW_LOGS}",
     ),
+    "limits": Suite(
+        "A range of 16,384 ports on real nodes, and the limits that are slow to reach (root)",
+        "setup-test",
+        f"{_PYTEST} tests/system/limits {_SHOW_LOGS}",
+    ),
     "real-scenarios": Suite(
         "The simulator's scenarios on real clusters (root)",
         "setup-applications",
