@@ -71,6 +71,7 @@ from cluster.api.engine.system import OS_TYPE
 from cluster.api.flows import routes as flows
 from cluster.api.flows.address_history import AddressHistory
 from cluster.api.http.access import USER_HEADER, admitted, authorized, delayed, is_read_only
+from cluster.api.http.connection_quota import CONNECTIONS_MAX, ConnectionQuota, refusing_server
 from cluster.api.http.errors import PAGE_NOT_FOUND, message_of, status_of
 from cluster.api.http.fencing import fenced
 from cluster.api.http.forwarding import Forwarder, worker_readable_routes
@@ -108,7 +109,7 @@ from cluster.api.swarm import (
 from cluster.api.swarm import cluster as swarm
 from cluster.api.tcp_port import TcpPort
 from cluster.linux.damage import SHORTAGES
-from cluster.model.errors import ClusterError
+from cluster.model.errors import ClusterError, UnavailableError
 from gossip.connections import ConnectionLimit, source_network
 
 logger = logging.getLogger(__name__)
@@ -116,8 +117,6 @@ logger = logging.getLogger(__name__)
 SOCKET_MODE = 0o660
 """Read and write access for the owner and the socket's group, as in Docker."""
 BACKLOG = 128
-CONNECTIONS_MAX = 128
-"""The connection limit of the Unix socket, including event streams and followed logs."""
 METRICS_CONNECTIONS_MAX = 32
 """The connection limit of each unauthenticated TCP port: metrics and health checks."""
 PUBLIC_LINE_BYTES_MAX = 8 * 1024
@@ -236,7 +235,7 @@ async def serve(
         health_listen: A TCP address that serves only `/ready`, without authentication.
         api_listen: A TCP address that serves the API with mutual TLS. See `tcp_port`.
         api_names: Additional hostnames and addresses for the server certificate of `api_listen`.
-        connections_max: The connection limit of the Unix socket.
+        connections_max: The connection limit of the Unix socket, and that of `api_listen`.
 
     Raises:
         OSError: If a socket cannot be created, or another daemon is listening on it.
@@ -248,9 +247,10 @@ async def serve(
             app = make_app(backend, history, requests)
             runner = await _run(app, stack)
             loops = [history.run, app[flows.ADDRESS_HISTORY].run, backend.volumes.delete_leftovers]
-            api = _limited(runner, connections_max, _peer_process)
+            api = _within_quota(runner, ConnectionQuota(connections_max, requests.count_refusal))
             if api_listen is not None and runner.server is not None:
-                port = TcpPort(backend, runner.server, api_listen, api_names)
+                quota = ConnectionQuota(connections_max, requests.count_refusal)
+                port = TcpPort(backend, runner.server, api_listen, api_names, quota)
                 stack.callback(port.close)
                 loops.append(port.run)
             if metrics_listen is not None:
@@ -285,7 +285,7 @@ async def _serve_public(
     for route in routes:
         app.router.add_route(route.method, route.path, route.handler)
     runner = await _run(app, stack, is_public=True)
-    protocols = _limited(runner, METRICS_CONNECTIONS_MAX, _peer_address)
+    protocols = _limited(runner)
     server = await asyncio.get_running_loop().create_server(protocols, host, port)
     stack.callback(server.close)
     logger.info(
@@ -310,14 +310,28 @@ async def _run(
     return runner
 
 
-def _limited(
-    runner: web.AppRunner, connections_max: int, holder_of: Callable[[asyncio.Transport], str]
-) -> Callable[[], Connection]:
-    """Return a protocol factory for the runner's server that enforces a connection limit."""
-    limit = ConnectionLimit[Connection](connections_max)
+def _within_quota(runner: web.AppRunner, quota: ConnectionQuota) -> Callable[[], Connection]:
+    """Return a protocol factory for the Unix socket, which refuses connections beyond `quota`."""
+    refused = ConnectionLimit[Connection](quota.refused_max)
 
     def choose(connection: Connection, transport: asyncio.Transport) -> asyncio.Protocol | None:
-        connection.acquire_slot(limit, holder_of(transport))
+        client = f"process {_peer_process(transport)}"
+        try:
+            connection.on_close = quota.admit({client: quota.client_max})
+        except UnavailableError as error:
+            connection.acquire_slot(refused, client)
+            return refusing_server(error)()
+        return None if runner.server is None else runner.server()  # None: shutting down
+
+    return lambda: Connection(choose)
+
+
+def _limited(runner: web.AppRunner) -> Callable[[], Connection]:
+    """Return a protocol factory for a public port, on which each address has a fair share."""
+    limit = ConnectionLimit[Connection](METRICS_CONNECTIONS_MAX)
+
+    def choose(connection: Connection, transport: asyncio.Transport) -> asyncio.Protocol | None:
+        connection.acquire_slot(limit, _peer_address(transport))
         return None if runner.server is None else runner.server()  # None: shutting down
 
     return lambda: Connection(choose)

@@ -336,9 +336,10 @@ def port_conflicts(description: NodeDescription, port: PortSpec) -> list[str]:
     is_rootless = description.is_rootless
     found = {
         ("" if bound.is_unspecified else f" at {bound}")
+        + ("" if port.count == 1 else f" on port {listener.port}")
         + (listener.program and f" ({listener.program})")
         for listener in description.listening
-        if (listener.protocol, listener.port) == (port.protocol, port.published_port)
+        if port.has(listener.protocol, listener.port)
         and port.access.conflicts(bound := ip_address(listener.address), is_rootless=is_rootless)
     }
     return sorted(found)

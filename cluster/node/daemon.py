@@ -21,6 +21,7 @@ from cluster.aio.monitored_disk import MonitoredDisk
 from cluster.aio.task_group import causes
 from cluster.aio.timed_loop import TimedLoop
 from cluster.api import tcp_port
+from cluster.api.http.connection_quota import CONNECTIONS_MAX, connections_within
 from cluster.api.server import serve
 from cluster.images.gc import GarbageCollector
 from cluster.images.spares import SpareStore
@@ -90,7 +91,8 @@ async def _run(config: NodeConfig, files_max: int) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    files_max -= tcp_port.DESCRIPTORS_MAX if config.api_listen else 0
+    connections_max = connections_within(files_max)
+    files_max -= tcp_port.descriptors_max(connections_max) if config.api_listen else 0
     node = Node(config, LinuxHost(config), files_max)
     http_log.install_filters()
     patch_parsers()
@@ -101,13 +103,15 @@ async def _run(config: NodeConfig, files_max: int) -> None:
             monitor = group.create_task(tasks_disk.monitor(node.board, TASK_DIRECTORIES))
             collector = group.create_task(memory_tuning.collect_periodically())
             trimmer = group.create_task(memory_tuning.trim_periodically())
-            await serve_node(config, node, stop)
+            await serve_node(config, node, stop, connections_max)
             monitor.cancel()
             collector.cancel()
             trimmer.cancel()
 
 
-async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> None:
+async def serve_node(
+    config: NodeConfig, node: Node, stop: asyncio.Event, connections_max: int = CONNECTIONS_MAX
+) -> None:
     """Run a node and its API until `stop` is set. Its tasks keep running afterwards."""
     links = directories.dangling_links(config.data_root, with_images=not config.is_image_root_hung)
     node.board.set("links", [Fault(FaultKind.DISK_NOT_MOUNTED, name) for name in links])
@@ -119,6 +123,7 @@ async def serve_node(config: NodeConfig, node: Node, stop: asyncio.Event) -> Non
         health_listen=config.health_listen,
         api_listen=config.api_listen,
         api_names=config.api_names,
+        connections_max=connections_max,
     )
     async with serving, asyncio.TaskGroup() as group:
         running = [node.run(), GarbageCollector(node.images).run(node.now)]

@@ -195,7 +195,7 @@ def _resolve(subject: str, snapshot: Snapshot) -> tuple[str, list[ServiceId]]:
 def _ports(service: Service) -> list[str]:
     """Return the ports at which clients reach a service, such as `8080/tcp`."""
     published = service.endpoint.ports if service.endpoint else ()
-    ports = [f"{it.published_port}/{it.protocol}" for it in published]
+    ports = [it.text for it in published]
     return [*ports, f"{PORT}/tcp"] if service.spec.https else ports
 
 
