@@ -15,6 +15,7 @@ instead a new file that reuses the inode number, the patch is just larger.
 import contextlib
 import os
 import stat
+import time
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -36,6 +37,9 @@ from cluster.volumes.source_tree import (
 
 BLOCK_BYTES = 64 * 1024
 """The unit in which changes are found and sent. A file of at most one block is sent whole."""
+TICK_NS_MAX = 2 * 10**9
+"""The coarsest resolution of timestamps. Two changes within one tick may have the same ctime."""
+_OPEN = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _HASH_BYTES = 16
 _TYPE = 0xFFFF
 """The bits of an inode's identity that hold its type."""
@@ -57,10 +61,16 @@ class _File:
     ctime_ns: int = 0
     size_bytes: int = 0
     is_settled: bool = False
+    is_aged: bool = False
+    """Whether its ctime was a tick old when it was read, so that its metadata is settled."""
     read_in: int = 0
     """The number of the latest pass that has read it."""
     paths: dict[str, None] | None = None
     """Its paths in the copy, as an ordered set, if it is listed in `Mirror._linkable`."""
+
+    def has_stamp(self, status: os.stat_result) -> bool:
+        """Compare the ctime, which a write sets at its start, and the size, which it sets later."""
+        return self.ctime_ns == status.st_ctime_ns and self.size_bytes == status.st_size
 
 
 @dataclass(slots=True, eq=False)
@@ -94,6 +104,7 @@ class Mirror:
         """The directories that the reader of the archive is in."""
         self._pass = 0
         self._settled_ns = 0
+        self._aged_ns = 0
         self._watched = range(0)
         self.moving_path: str | None = None
         """An entry that has changed during the latest pass, if that was watched."""
@@ -107,6 +118,7 @@ class Mirror:
         """
         self._pass += 1
         self._settled_ns = settled_ns
+        self._aged_ns = time.time_ns() - TICK_NS_MAX
         self._watched = watched
         self.moving_path = None
         self._entered = []
@@ -182,15 +194,14 @@ class Mirror:
         old = parent.children.get(entry.name)
         if isinstance(old, _Directory):
             yield from self._delete(parent, entry.name)
-        elif old and self._find(parent, entry) is old and self._is_current(old, entry.status):
+        elif old and self._find(parent, entry) is old and self._is_unchanged(old, entry):
             return
         if not stat.S_ISREG(entry.status.st_mode):
             yield from self._update(parent, entry, None)
             self._watch(parent, entry.name, entry.status)
             return
         try:
-            flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
-            file = os.open(entry.name, flags, dir_fd=entry.parent)
+            file = os.open(entry.name, _OPEN, dir_fd=entry.parent)
         except OSError as error:
             raise _vanished_or(error) from None
         try:
@@ -210,9 +221,25 @@ class Mirror:
         return known if isinstance(known, _File) and known.source == source else None
 
     def _is_current(self, known: _File, status: os.stat_result) -> bool:
-        # A write sets the ctime when it starts, and the size as it proceeds.
-        is_same = known.ctime_ns == status.st_ctime_ns and known.size_bytes == status.st_size
-        return is_same and (known.is_settled or known.read_in == self._pass)
+        return known.has_stamp(status) and (known.is_settled or known.read_in == self._pass)
+
+    def _is_unchanged(self, known: _File, entry: Entry) -> bool:
+        """Return whether a quick check shows no change. This shortens a pause for small files."""
+        if self._is_current(known, entry.status):
+            return True
+        can_settle = known.ctime_ns < self._settled_ns  # that takes a full reading
+        is_small = known.size_bytes <= BLOCK_BYTES and stat.S_ISREG(entry.status.st_mode)
+        if can_settle or not (is_small and known.is_aged and known.has_stamp(entry.status)):
+            return False
+        try:
+            file = os.open(entry.name, _OPEN, dir_fd=entry.parent)
+            try:
+                content = os.pread(file, known.size_bytes, 0)
+            finally:
+                os.close(file)
+        except OSError:  # the full reading tells whether it has vanished
+            return False
+        return self._hashes(content) == known.hashes.get(0, b"")
 
     def _update(self, parent: _Directory, entry: Entry, file: int | None) -> Iterator[bytes]:
         """Bring one path up to date. `file` is the descriptor of a regular file."""
@@ -234,6 +261,7 @@ class Mirror:
         known.ctime_ns = status.st_ctime_ns
         known.size_bytes = status.st_size
         known.is_settled = status.st_ctime_ns < self._settled_ns
+        known.is_aged = status.st_ctime_ns < self._aged_ns
         known.read_in = self._pass
         is_shared = status.st_nlink > 1 or known.source in self._linkable
         if is_shared or record.size_bytes > BLOCK_BYTES:
@@ -259,7 +287,7 @@ class Mirror:
         old = parent.children.get(record.name)
         # Some programs extract a member into the existing file, and thus into its other links.
         is_plain = isinstance(old, _File) and not old.paths and stat.S_ISREG(old.source & _TYPE)
-        if not is_plain or file is None:
+        if old and (not is_plain or file is None):
             yield from self._delete(parent, record.name)
         yield from self._enter(parent)
         parent.children[record.name] = new
@@ -343,10 +371,9 @@ class Mirror:
 
     def _record(self, entry: Entry, file: int | None = None) -> Record:
         try:
-            record = read_record(entry, file)
+            return read_record(entry, file, has_atime=self._keeps_atime)
         except OSError as error:
             raise _vanished_or(error) from None
-        return record if self._keeps_atime else record._replace(atime_ns=None)
 
     def _metadata(self, record: Record) -> bytes:
         _, mode, uid, gid, _, mtime_ns, attributes, size_bytes, symlink, *_ = record
@@ -355,6 +382,8 @@ class Mirror:
 
     def _hashes(self, content: bytes) -> bytes:
         """Return the hashes of a chunk's blocks, without those of the zeros at its end."""
+        if len(content) <= BLOCK_BYTES:  # only faster
+            return b"" if _ZEROS.startswith(content) else xxh3_128_digest(content, self._seed)
         view = memoryview(content)
         blocks = [view[at : at + BLOCK_BYTES] for at in range(0, len(content), BLOCK_BYTES)]
         while blocks and _ZEROS.startswith(blocks[-1]):

@@ -38,7 +38,7 @@ from cluster.linux.allowed_calls import file_filter
 from cluster.linux.confinement import CAP_SYS_ADMIN, FILE_CAPABILITIES, confine, image_root
 from cluster.linux.mount_table import mount_of, read_mounts
 from cluster.linux.pipes import widen_pipe
-from cluster.volumes.mirror import Mirror
+from cluster.volumes.mirror import TICK_NS_MAX, Mirror
 from cluster.volumes.source_tree import estimate_size_bytes
 
 CAPTURE_BYTES_MAX = 128 * 1024**2
@@ -46,8 +46,6 @@ CAPTURE_BYTES_MAX = 128 * 1024**2
 MEMORY_BYTES_MAX = 4 * 1024**3
 SETTLE_S = 60
 """Exceeds the duration of a direct write, for which Linux allows a disk 30 s."""
-STAGED_SETTLE_S = 2
-"""Exceeds the resolution of timestamps. The unpacker makes no direct writes."""
 FRAME = struct.Struct(">I")
 FRAME_BYTES_MIN = 256 * 1024
 _TICK_S = 0.011
@@ -162,7 +160,8 @@ class _Session:
         self._role = role
         self._is_file = manifest["is_file"]
         self._can_settle = cleans_pages and role is not Role.LIVE
-        self._settle_ns = (STAGED_SETTLE_S if is_staged else SETTLE_S) * 10**9
+        # The unpacker makes no direct writes.
+        self._settle_ns = TICK_NS_MAX if is_staged else SETTLE_S * 10**9
         self._settled_ns = 0
         keeps_atime = role is Role.MOVE or manifest["format"] == SINGLE_PASS_FORMAT
         self._mirror = Mirror(seed, keeps_atime=keeps_atime, avoids_cache=is_staged)

@@ -74,7 +74,7 @@ def estimate_size_bytes() -> int:
     return size_bytes
 
 
-def read_record(entry: Entry, file: int | None = None) -> Record:
+def read_record(entry: Entry, file: int | None, *, has_atime: bool) -> Record:
     """Return the metadata of an entry. `file` is its descriptor, if it is a regular file."""
     parent, name, status, _, _ = entry
     symlink = ""
@@ -92,7 +92,7 @@ def read_record(entry: Entry, file: int | None = None) -> Record:
         status.st_mode,
         status.st_uid,
         status.st_gid,
-        status.st_atime_ns,
+        status.st_atime_ns if has_atime else None,
         status.st_mtime_ns,
         read_attributes(name if file is None else file),
         0 if file is None else status.st_size,
@@ -139,6 +139,10 @@ def find_spans(file: int, size_bytes: int) -> Spans:
 
 def read_chunks(file: int, spans: Spans, size_bytes: int) -> Iterator[Chunk]:
     """Yield the chunks that have data. If the file has shrunk, zeros stand for the missing data."""
+    if size_bytes <= CHUNK_BYTES and spans == [(0, size_bytes)]:  # only faster
+        content = os.pread(file, size_bytes, 0).ljust(size_bytes, b"\0")
+        yield Chunk(0, content, (content,))
+        return
     ranges: list[tuple[int, int]] = []
     for start, end in spans:
         for offset in range(start - start % CHUNK_BYTES, end, CHUNK_BYTES):

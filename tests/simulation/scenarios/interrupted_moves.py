@@ -45,12 +45,14 @@ class Database:
         return node.path(data_directory(node.data_root, "data") / "table")
 
 
-def move_with_fault(manager: Host, fault: Callable[[], object]) -> tuple[int, str]:
+def move_with_fault(
+    manager: Host, fault: Callable[[], object], step: str = "Copying"
+) -> tuple[int, str]:
     """Inject a fault during a copy to w2, and return the client's exit status and stderr."""
     pending = [fault]
 
     def on_line(line: str) -> None:
-        if pending and line.startswith("Copying"):
+        if pending and line.startswith(step):
             pending.pop()()
 
     result = manager.follow("volume move data w2", on_line)

@@ -52,12 +52,20 @@ def test_move_is_undone_when_the_client_is_killed(lab: AnyLab) -> None:
     database.assert_move_was_undone()
 
 
+@lab_scenario(managers=1, workers=2)
+def test_stopped_tasks_start_again_when_the_client_is_killed(lab: AnyLab) -> None:
+    database = Database(lab)
+    with pytest.raises(SystemExit):
+        move_with_fault(lab["m1"], sys.exit, "Stopping")
+    database.assert_move_was_undone()
+
+
 @lab_scenario(managers=3, workers=2)
 def test_move_is_undone_after_a_power_cut(lab: AnyLab) -> None:
     database = Database(lab)
     for victim in ("w1", "w2"):
         wait_for_nodes(lab)
-        status, error = move_with_fault(lab["m2"], lab[victim].power_off)
+        status, error = move_with_fault(lab["m2"], lab[victim].power_off, "Stopping")
         assert (status, "remains on node w1" in error) == (1, True), error
         if victim != "w1":
             database.assert_runs_on("w1")
@@ -69,7 +77,7 @@ def test_move_is_undone_after_a_power_cut(lab: AnyLab) -> None:
 @lab_scenario(managers=3, workers=2)
 def test_move_is_undone_when_the_leader_that_runs_it_fails(lab: AnyLab) -> None:
     database, old = Database(lab), lab[leader(lab["m1"].api)]
-    status, error = move_with_fault(old, old.power_off)
+    status, error = move_with_fault(old, old.power_off, "Stopping")
     assert status == 1, error
     old.power_on()
     database.assert_move_was_undone()

@@ -1,5 +1,6 @@
 """The copy of a volume that is being written equals the volume at the moment of the capture."""
 
+import gzip
 import mmap
 import os
 import subprocess
@@ -21,6 +22,7 @@ pytestmark = requires(NAMESPACES)
 LARGE = Random(1).randbytes(2**21 + 100)
 SETTLED = "import cluster.volumes.snapshot as it; it.SETTLE_S = 0.03"
 """Lets files settle at once, because no program can set a ctime back."""
+AGED = "import cluster.volumes.mirror as it; it.TICK_NS_MAX = 20_000_000"
 
 
 def fill(directory: Path) -> Path:
@@ -92,12 +94,13 @@ def test_pass_sends_only_what_has_changed(source: Path, tmp_path: Path, change: 
 
 
 @pytest.mark.parametrize("fixture", ["source", "source_in_memory"])
-@pytest.mark.parametrize("setup", ["", SETTLED], ids=["recent files", "old files"])
+@pytest.mark.parametrize("setup", [AGED, SETTLED], ids=["recent files", "old files"])
+@pytest.mark.parametrize("name", ["a", "large"])
 def test_write_to_a_dirty_mapped_page_is_copied(
-    request: pytest.FixtureRequest, tmp_path: Path, fixture: str, setup: str
+    request: pytest.FixtureRequest, tmp_path: Path, fixture: str, setup: str, name: str
 ) -> None:
     source: Path = request.getfixturevalue(fixture)
-    with (source / "large").open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
+    with (source / name).open("r+b") as file, mmap.mmap(file.fileno(), 0) as pages:
         pages.write(b"1")
         with Snapshot(source, setup=setup) as snapshot:
             snapshot.next_pass()
@@ -256,7 +259,7 @@ def test_copy_equals_the_frozen_tree_whatever_writers_do(tmp_path: Path, seed: i
     (source := tmp_path / "source").mkdir()
     Writer(source, Random(-seed)).run(150)
     with (
-        Snapshot(source, setup=SETTLED if seed % 2 else "") as snapshot,
+        Snapshot(source, setup=(AGED, SETTLED)[seed % 2]) as snapshot,
         writing(source, seeds=(seed, seed + 1000)) as frozen,
     ):
         for _ in range(8):
@@ -268,3 +271,14 @@ def test_copy_equals_the_frozen_tree_whatever_writers_do(tmp_path: Path, seed: i
         archive = snapshot.end()
     assert helper("restore", tmp_path / "new", archive).stderr == b""
     assert describe(tmp_path / "new") == expected
+
+
+@pytest.mark.parametrize("release", ["1ab1cc28", "b93da7ff"])
+@requires(USER_NAMESPACES)
+def test_export_of_format_1_is_restored(tmp_path: Path, release: str) -> None:
+    """The samples come from the helpers of those commits, with the `source` of `test_archive`."""
+    path = Path(__file__).parents[2] / f"data/volume-exports/{release}.tar.gz"
+    archive, target = gzip.decompress(path.read_bytes()), tmp_path / "new"
+    assert helper("restore", target, archive, ROOTLESS).stderr == b""
+    assert describe(target) == describe(extracted(archive, tmp_path / "tar"))
+    assert os.getxattr(target / "directory/file", "user.note") == b"\0\xff"
