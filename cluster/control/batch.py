@@ -16,6 +16,7 @@ from cluster.control import moves, orchestrator, outages, reaper
 from cluster.control.bindings import recording, writers
 from cluster.control.ipam import allocator
 from cluster.control.ipam.address_usage import UsageIndex
+from cluster.control.restores import steps as restores
 from cluster.control.scheduler import assign
 from cluster.control.standalone import containers as standalone
 from cluster.control.volumes import given_up, reports
@@ -70,6 +71,7 @@ def decide_all(
         lambda state: orchestrator.decide(state, now, rng, services),
         lambda state: allocator.decide(state, now, services, index, barrier),
         lambda state: assign.decide(state, now, barrier),
+        lambda state: restores.decide(state, now, rng),
         lambda state: recording.record_images(state, services),
         writers.record_absences,
         given_up.release_given_up,

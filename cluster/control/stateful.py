@@ -72,6 +72,7 @@ from cluster.model.volume import (
 )
 from cluster.state.changes import Change, PutVolumeBinding
 from cluster.state.kept_hostnames import HostnameChooser, keeps_hostname
+from cluster.state.restores import holding_restore
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
@@ -109,6 +110,8 @@ class StatefulPlacement:
 
     def restriction(self, task: Task) -> Restriction | None:
         """Return the nodes to which a pending task is limited, or None if there is no limit."""
+        if restore := holding_restore(self._snapshot, task):
+            return Restriction(frozenset(), f"stack {restore.stack} is being restored")
         bound = self._binding_restriction(task)
         if not mounts_of(task):
             return bound

@@ -57,6 +57,7 @@ from cluster.state.ports import (
 )
 from cluster.state.premises import check_premises, writes_specs
 from cluster.state.released_vips import with_released_vips
+from cluster.state.restores import apply_restore
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import with_network_change
@@ -117,6 +118,7 @@ class SnapshotDraft:
         self._certificates = base.certificates
         self._volumes = base.volumes
         self._moves = base.moves
+        self._restores = base.restores
         self._stale_copies = base.stale_copies
         self._volume_versions = base.volume_versions
         self._image_tags = base.image_tags
@@ -141,6 +143,7 @@ class SnapshotDraft:
             certificates=self._certificates,
             volumes=self._volumes,
             moves=self._moves,
+            restores=self._restores,
             stale_copies=self._stale_copies,
             volume_versions=self._volume_versions,
             image_tags=self._image_tags,
@@ -250,11 +253,9 @@ class SnapshotDraft:
             case c.ReleaseVolume():
                 self._release_volume(change)
             case c.BeginMove() | c.AdvanceMove():
-                after = apply_move(self.snapshot(), change)
-                self._moves = after.moves
-                self._volumes = after.volumes
-                self._stale_copies = after.stale_copies
-                self._volume_versions = after.volume_versions
+                self._take_volumes(apply_move(self.snapshot(), change))
+            case c.BeginRestore() | c.AdvanceRestore():
+                self._take_volumes(apply_restore(self.snapshot(), change))
             case c.ForgetStaleCopy():
                 nodes = _without(self._stale_copies.get(change.volume, {}), change.node)
                 others = _without(self._stale_copies, change.volume)
@@ -271,6 +272,13 @@ class SnapshotDraft:
         # Older managers do not count, and their snapshots must give the same state as their log.
         if writes_specs(change) and raft_log.COUNT_SPEC_WRITES.applies_at(self.level):
             self._specs_version += 1
+
+    def _take_volumes(self, after: Snapshot) -> None:
+        self._moves = after.moves
+        self._restores = after.restores
+        self._volumes = after.volumes
+        self._stale_copies = after.stale_copies
+        self._volume_versions = after.volume_versions
 
     def _set_turn(self, change: c.SetTurn) -> None:
         if not change.is_waiting:

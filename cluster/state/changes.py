@@ -23,6 +23,7 @@ from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Absence, Node, NodeDescription, NodeState
 from cluster.model.protocol_level import Since
+from cluster.model.restore import STACK_RESTORES, Restore
 from cluster.model.secret_config import RETIRED_VALUES, SecretOrConfig
 from cluster.model.service import (
     OUTAGES,
@@ -451,6 +452,44 @@ class AdvanceMove:
 
 
 @dataclass(frozen=True, slots=True)
+class BeginRestore:
+    """Record a stack restore before its upload, and abort any other upload for the same stack."""
+
+    since = STACK_RESTORES
+    restore: Restore
+
+
+class RestoreStep(StrEnum):
+    """A state transition of a stack restore."""
+
+    RENEW = "renew"
+    ABORT = "abort"
+    COMMIT = "commit"
+    """All copies are verified on their nodes. From here on, the restore only goes forward."""
+    CONFIRM_STOP = "confirm-stop"
+    INSTALL = "install"
+    """The node of a copy has put it in the place of the old data."""
+    FAIL = "fail"
+    """An attempt to install a copy has failed, and will be repeated."""
+    START = "start"
+    CLEAN = "clean"
+    """The node of a copy has deleted its staging directory."""
+
+
+@dataclass(frozen=True, slots=True)
+class AdvanceRestore:
+    """Apply one step to a stack restore. See `cluster.state.restores`."""
+
+    since = STACK_RESTORES
+    id: str
+    step: RestoreStep
+    number: int = 0
+    """The number of a copy. For `START`, the number of stages that may run."""
+    timestamp: float = 0.0
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class ForgetStaleCopy:
     """Record that a node deleted the outdated copy of a volume that a move had left behind.
 
@@ -571,6 +610,7 @@ Change = (
     | SetImageTag | SetImageCopies | GrantImage | SetJobRuns | SetPlacement
     | ExpectUser | ExpectVolume | ExpectSpecs | SetTurn
     | SetOutage | SetTaskData
+    | BeginRestore | AdvanceRestore
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -584,5 +624,6 @@ CHANGES: tuple[type[Change], ...] = (
     SetImageTag, SetImageCopies, GrantImage, SetJobRuns, SetPlacement,
     ExpectUser, ExpectVolume, ExpectSpecs, SetTurn,
     SetOutage, SetTaskData,
+    BeginRestore, AdvanceRestore,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

@@ -14,6 +14,7 @@ from cluster.model.ids import FileId, NetworkId, NodeId, ServiceId
 from cluster.model.local_image import ImageCopies, ImageTag
 from cluster.model.network import Network
 from cluster.model.node import Node, RemovedNode, Role
+from cluster.model.restore import STACK_RESTORES, Restore
 from cluster.model.secret_config import SecretOrConfig
 from cluster.model.service import Service
 from cluster.model.volume import VolumeBinding, VolumeMove
@@ -67,6 +68,8 @@ class Snapshot:
     """The managers that wait to commit requests, in order (see `cluster.store.turns`)."""
     released_vips: Annotated[tuple[ReleasedVip, ...], RELEASED_VIPS] = ()
     """The VIPs that services have given up, oldest first."""
+    restores: Annotated[dict[str, Restore], STACK_RESTORES] = field(default_factory=dict)
+    """The stack restores in progress, and those that have ended since the last began, by ID."""
 
 
 def differing[K](before: Mapping[K, object], after: Mapping[K, object]) -> dict[K, None]:

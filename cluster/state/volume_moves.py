@@ -29,9 +29,13 @@ from cluster.state.volumes import bindings_of, may_be_running, service_settings
 
 
 def locked_nodes(snapshot: Snapshot, volume: str) -> set[NodeId]:
-    """Return the nodes on which no task may use the volume, because it is being moved."""
+    """Return the nodes on which no task may use the volume, because it is being replaced."""
     moves = (move for move in snapshot.moves.values() if volume in move.volumes)
-    return {node for move in moves for node in (move.source, move.target)}
+    nodes = {node for move in moves for node in (move.source, move.target)}
+    for restore in snapshot.restores.values():
+        if restore.is_replacing:
+            nodes.update(node for it in restore.copies if it.volume == volume for node in it.nodes)
+    return nodes
 
 
 def running_users(snapshot: Snapshot, move: VolumeMove) -> list[Task]:

@@ -84,6 +84,11 @@ def host_path(task: Task, mount: Mount) -> str:
     return device and normpath(expand_path(task, device))
 
 
+def is_shared_directory(path: str) -> bool:
+    """Return whether a directory holds the files of many programs, as `/srv` does."""
+    return path in _PARENTS
+
+
 def is_within(path: str, directory: str) -> bool:
     """Return whether a normalized path is a directory, or is below it."""
     return f"{path}/".startswith(f"{directory}/")

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
+from cluster.model.restore import RestorePhase
 from cluster.state.changes import Change, ExpectVolume, ForgetStaleCopy, ReleaseVolume
 from cluster.state.snapshot import Snapshot
 from cluster.state.volume_moves import locked_nodes
@@ -64,7 +65,9 @@ def decide_removal(
     """
     name = removal.volume
     if removal.move:
-        if removal.move not in snapshot.moves:
+        restore = snapshot.restores.get(removal.move)
+        is_installing = restore is not None and restore.phase is RestorePhase.INSTALLING
+        if removal.move not in snapshot.moves and not is_installing:
             raise ConflictError("the move or restore was aborted or has timed out")
         return RemovalPermit(), []
     if node in locked_nodes(snapshot, name):

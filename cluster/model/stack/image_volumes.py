@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from posixpath import normpath
 
 from cluster.model.container import Mount, MountKind
+from cluster.model.stack.names import hashed_name
 
 SERVICE_LABEL = "com.docker.stack.service"
 SLOT_LABEL = "com.docker.stack.slot"
@@ -18,6 +19,12 @@ TARGET_LABEL = "com.docker.stack.target"
 def is_random_name(volume: str) -> bool:
     """Return whether a volume has the kind of name that a node gives to an anonymous one."""
     return re.fullmatch(r"[0-9a-f]{64}", volume) is not None
+
+
+def generated_name(stack: str, service: str, path: str, slot: int | str) -> str:
+    """Return the name of the volume that a deployment generates for a `VOLUME` path."""
+    words = service.removeprefix(stack) + path
+    return f"{hashed_name(stack, words, f'{stack} {service} {path}'.encode())}.{slot}"
 
 
 def enclosing_volume(path: str, mounts: Iterable[Mount]) -> Mount | None:

@@ -14,7 +14,6 @@ from cluster.client.compose.fields import SOURCE_LABEL
 from cluster.client.connection.api import Client, Query, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.stack.lock import UNKNOWN_START, check_not_overtaken, start_labels
-from cluster.client.stack.releases.stop_order import DependsOn, depends_on_labels
 from cluster.client.terminal.service_watch import past_events
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.engine_api.spec_fields import image_of
@@ -29,6 +28,7 @@ from cluster.formats.releases.release_configs import (
     stack_state,
     variable_labels,
 )
+from cluster.formats.releases.stop_order import DependsOn, depends_on_labels
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.stack.release import RELEASE_KEEPS_LABEL, RELEASE_LABEL

@@ -15,11 +15,11 @@ from http import HTTPStatus
 from cluster.client.connection.api import Client, Query, segment
 from cluster.client.errors import ApiError, CliError
 from cluster.client.stack.lock import check_not_overtaken
-from cluster.client.stack.releases.stop_order import recorded_depends_on, stop_stages
 from cluster.client.stack.removal.ownership import VolumeCopy, VolumePlan, plan_volumes
 from cluster.client.stack.removal.volumes import delete_volume, survey_volumes
 from cluster.client.terminal.output import echo
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.releases.stop_order import recorded_depends_on, stop_stages
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.stack.release import RELEASE_LABEL
 

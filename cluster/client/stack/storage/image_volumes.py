@@ -18,14 +18,18 @@ from posixpath import normpath
 from cluster.client.compose.fields import MOUNTS, Json
 from cluster.client.compose.stack import Stack
 from cluster.client.compose.tree import YamlNode
-from cluster.client.stack.storage.shipping import hashed_name
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.engine_api.spec_fields import CONTAINER, is_job_spec
 from cluster.model.container import Mount, MountKind
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.stack.compose_defaults import has_compose_defaults
-from cluster.model.stack.image_volumes import SERVICE_LABEL, TARGET_LABEL, enclosing_volume
+from cluster.model.stack.image_volumes import (
+    SERVICE_LABEL,
+    TARGET_LABEL,
+    enclosing_volume,
+    generated_name,
+)
 from cluster.model.volume import is_system_path
 
 _SLOT = "{{.Task.Slot}}"
@@ -143,13 +147,9 @@ class ServiceVolumes:
         per_service = (it.target for it in self._mounts().values() if ".Service." in it.source)
         return sorted({*self.generated, *self.anonymous_paths(declared), *per_service})
 
-    def _words(self, path: str) -> str:
-        return self.name.removeprefix(self.stack_name) + path
-
     def _volume(self, path: str, slot: int | str = _SLOT) -> str:
         """Return the name of the generated volume for a path. By default, it is a template."""
-        identity = f"{self.stack_name} {self.name} {path}".encode()
-        return f"{hashed_name(self.stack_name, self._words(path), identity)}.{slot}"
+        return generated_name(self.stack_name, self.name, path, slot)
 
     def _mounts(self) -> dict[str, Mount]:
         return _mounts_of(JsonObject(self.spec))

@@ -36,7 +36,6 @@ from cluster.client.stack.storage.shipping import (
     LocalSource,
     Shipper,
     container_of,
-    hashed_name,
     is_below,
 )
 from cluster.client.terminal.object_names import bound_service, release_command
@@ -45,6 +44,7 @@ from cluster.model.container import IMAGE_OWNER, VOLUME_OWNER_LABEL, numeric_own
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.labels import NODE_BOUND_LABEL, SHARED_VOLUMES_LABEL
 from cluster.model.stack.image_volumes import is_random_name
+from cluster.model.stack.names import relative_volume_name
 from cluster.model.stack.shipped_directories import SHIPPED_LABEL
 
 _FILE_NAME = re.compile(
@@ -316,7 +316,7 @@ def _volume(stack: str, uses: Sequence[_Use]) -> _Storage:
 
     It belongs to the first writer with a numeric `user`, or else to the owner in the image.
     """
-    name = hashed_name(stack, uses[0].name, f"{stack} {uses[0].name}".encode())
+    name = relative_volume_name(stack, uses[0].name)
     writers = (JsonObject(it.spec) for it in uses if _is_writable(it))
     users = (it.text("TaskTemplate.ContainerSpec.User") for it in writers)
     owner = next(filter(numeric_owner, users), IMAGE_OWNER)

@@ -10,18 +10,16 @@ import re
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from hashlib import sha256
 from itertools import filterfalse
 from typing import cast
 
-from cluster.client.compose.fields import SOURCE_LABEL, Json, file_content, scoped
+from cluster.client.compose.fields import SOURCE_LABEL, Json, file_content
 from cluster.client.compose.file_modes import FileMode
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.model.label_names import STACK_LABEL
+from cluster.model.stack.names import hashed_name
 from cluster.model.stack.shipped_directories import SHIPPED_LABEL, ShippedDirectory, parse_label
 
-_NAME_LENGTH_MAX = 64
-_HASH_LENGTH = 10
 _ASSET = re.compile(
     r".*\.(avif|bmp|gif|ico|jpe?g|png|webp|eot|otf|ttf|woff2?|mp[34]|ogg|wav|webm|pdf|br|gz|tgz|zip"
     r"|class|jar|mo|pyc|wasm|der|jks|p12|pfx)",
@@ -188,10 +186,3 @@ def container_of(spec: Json, key: str) -> list[Json]:
 def is_below(path: str, directory: str) -> bool:
     """Return whether a normalized path is inside of a directory."""
     return path.startswith(f"{directory}/")
-
-
-def hashed_name(stack: str, path: str, content: bytes) -> str:
-    """Return a valid volume or config name from the end of a path and a hash of `content`."""
-    room = _NAME_LENGTH_MAX - len(scoped(stack, "-")) - _HASH_LENGTH
-    words = re.sub(r"[^a-zA-Z0-9]+", "-", path)[-room:].strip("-")
-    return scoped(stack, f"{words}-{sha256(content).hexdigest()[:_HASH_LENGTH]}")

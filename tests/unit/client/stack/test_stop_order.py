@@ -2,12 +2,12 @@
 
 import pytest
 
-from cluster.client.stack.releases.stop_order import (
+from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.releases.stop_order import (
     depends_on_labels,
     recorded_depends_on,
     stop_stages,
 )
-from cluster.formats.engine_api.json_object import JsonObject
 from cluster.model.stack.release import RELEASE_LABEL
 
 

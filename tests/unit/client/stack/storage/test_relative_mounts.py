@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster.client.stack.storage.local_sources import DIRECTORY_BYTES_MAX, ENTRIES_MAX, read_source
-from cluster.client.stack.storage.shipping import hashed_name
 from cluster.formats.engine_api.secret_config import check_file_name
 from cluster.formats.volumes.driver import check_name
 from cluster.model.container import VOLUME_OWNER_LABEL
 from cluster.model.secret_config import CONFIG_BYTES_MAX
+from cluster.model.stack.names import hashed_name
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutVolumeBinding
 from tests.support.remedies import printed_commands

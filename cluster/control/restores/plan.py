@@ -1,0 +1,322 @@
+"""Decides whether an archive may be restored to a stack, and what that changes (pure).
+
+The archive is untrusted. The manager makes the plan for the user to see, again before the upload,
+and once more on the state on which the restore commits.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from posixpath import relpath
+
+from msgspec import structs
+
+from cluster.control.bindings.host_paths import is_shared_directory, is_within
+from cluster.control.reaper import may_run_orphans
+from cluster.control.restores.naming import Destination, Names, refusal
+from cluster.control.restores.placement import NodeChoice, place
+from cluster.control.restores.steps import users_of
+from cluster.control.slots import exited_replicas
+from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.images.reference import parse_reference
+from cluster.formats.releases.stop_order import recorded_depends_on, stop_stages
+from cluster.formats.volumes.stack_archive import ExportedVolume, StackManifest
+from cluster.model.container import is_container_image
+from cluster.model.errors import ConflictError, InvalidArgumentError
+from cluster.model.ids import NodeId
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.local_image import digest_of
+from cluster.model.node import Availability, NodeState, node_name
+from cluster.model.restore import RestoredCopy, RestorePhase
+from cluster.model.service import Service
+from cluster.model.stack.purpose import Purpose
+from cluster.model.stack.release import RELEASE_LABEL
+from cluster.model.task import is_standalone
+from cluster.model.volume import VolumeBinding, is_system_path
+from cluster.state.restores import stack_of
+from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import all_bindings, bindings_of
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreOptions:
+    """The user's choices for a restore."""
+
+    stack: str
+    excluded: frozenset[str] = frozenset()
+    """The volumes, host paths and replicas to leave out, by their names in the archive."""
+    nodes: frozenset[NodeId] = frozenset()
+    """If not empty, the only nodes to use. They override the constraints in the archive."""
+    keeps_images: bool = False
+    earlier: Mapping[int, NodeId] = field(default_factory=dict)
+    """See `NodeChoice.earlier`."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """The effects of a restore to which the user agrees."""
+
+    copies: tuple[RestoredCopy, ...]
+    images: dict[str, str]
+    """The deployed services that get another image, and that image."""
+    unmounted_paths: tuple[str, ...]
+    """The host paths that only the archive names, and that therefore need the user's consent."""
+    stages: tuple[tuple[str, ...], ...] = field(compare=False)
+    notes: tuple[str, ...] = field(compare=False)
+
+
+def plan_restore(
+    snapshot: Snapshot, manifest: StackManifest, options: RestoreOptions, now: float
+) -> RestorePlan:
+    """Return the plan for an archive, at Unix time `now`.
+
+    Raises:
+        ClusterError: If the restore is refused. The message has the remedy.
+    """
+    stack = options.stack
+    names = Names(snapshot, manifest, stack)
+    members = {it.spec.name: it for it in snapshot.services.values() if _stack(it) == stack}
+    if members and members.keys().isdisjoint(names.service(it.name) for it in manifest.services):
+        raise ConflictError(
+            f"the archive is of stack {manifest.stack}, which has none of the services of {stack}"
+        )
+    destinations = [names.destination(*it) for it in _included(manifest, options)]
+    _check_distinct(destinations)
+    constraints = {names.service(it.name): it.constraints for it in manifest.services}
+    choice = NodeChoice(stack, {} if options.nodes else constraints, options.nodes, options.earlier)
+    copies = _with_nesting(place(snapshot, destinations, choice, now), manifest)
+    if not copies:
+        raise ConflictError("the archive has no data that a node of this cluster can take")
+    by_number = {it.number: it for it in destinations}
+    for copy in copies:
+        _check_owner(snapshot, copy, by_number[copy.number], stack, manifest.stack == stack)
+    _check_users(snapshot, copies, stack, now)
+    _check_other_transfers(snapshot, copies, stack)
+    if options.keeps_images:
+        copies = tuple(map(_without_images, copies))
+    unmounted = (it for it in copies if it.is_host_path and not by_number[it.number].is_mounted)
+    return RestorePlan(
+        copies,
+        dict(_images(snapshot, copies, members, manifest)),
+        tuple(sorted({it.volume for it in unmounted})),
+        _stages(snapshot, stack, members),
+        tuple(_notes(snapshot, copies, destinations, members)),
+    )
+
+
+def _stack(service: Service) -> str:
+    return service.spec.labels.get(STACK_LABEL, "")
+
+
+def _included(
+    manifest: StackManifest, options: RestoreOptions
+) -> Iterator[tuple[int, ExportedVolume]]:
+    unknown = set(options.excluded)
+    for number, volume in enumerate(manifest.volumes):
+        by_name = {f"{it.service}.{it.slot}": it for it in volume.replicas}
+        unknown -= {volume.name, *by_name}
+        replicas = tuple(it for name, it in by_name.items() if name not in options.excluded)
+        if replicas and volume.name not in options.excluded:
+            yield number, structs.replace(volume, replicas=replicas)
+    for name in sorted(unknown):
+        raise InvalidArgumentError(
+            f"invalid --exclude {name!r}: expected a volume, host path or replica of the archive"
+        )
+
+
+def _check_distinct(destinations: Sequence[Destination]) -> None:
+    """Check that no replica gets two directories in one place."""
+    seen: set[tuple[str, str, object]] = set()
+    for one in destinations:
+        for binding in one.bindings:
+            key = (one.volume, binding.service, binding.slot or one.exported.node)
+            if key in seen:
+                raise refusal(one.exported, f"other data of the archive goes to {one.volume}")
+            seen.add(key)
+
+
+def _with_nesting(
+    copies: Sequence[RestoredCopy], manifest: StackManifest
+) -> tuple[RestoredCopy, ...]:
+    """Mark the host paths that lie inside another one, and whose files are therefore part of it."""
+    paths = [it for it in copies if it.is_host_path]
+    nested: set[int] = set()
+    for inner in paths:
+        for outer in paths:
+            if inner is outer or inner.node != outer.node:
+                continue
+            if is_within(inner.volume, outer.volume):
+                was_inner, was_outer = (manifest.volumes[it.number] for it in (inner, outer))
+                is_part = was_inner.node == was_outer.node and (
+                    f"{was_outer.name}/{relpath(inner.volume, outer.volume)}" == was_inner.name
+                )
+                if not is_part:
+                    raise refusal(was_inner, f"{inner.volume} is inside {outer.volume}")
+                nested.add(inner.number)
+    return tuple(replace(it, is_nested=it.number in nested) for it in copies)
+
+
+def _check_owner(
+    snapshot: Snapshot,
+    copy: RestoredCopy,
+    destination: Destination,
+    stack: str,
+    is_same_name: bool,
+) -> None:
+    """Refuse data that is not the stack's own.
+
+    Under its own name, a stack may replace what its deployed services mount.
+    """
+    exported, volume = destination.exported, copy.volume
+    if copy.is_host_path and (is_system_path(volume) or is_shared_directory(volume)):
+        raise refusal(exported, f"{volume} is not the directory of one program")
+    if is_same_name and destination.is_mounted:
+        return
+
+    def overlaps(other: str) -> bool:
+        if not copy.is_host_path or not other.startswith("/"):
+            return other == volume
+        is_view = is_shared_directory(other) or is_system_path(other)
+        return is_within(other, volume) or (is_within(volume, other) and not is_view)
+
+    stacks = {it.spec.name: _stack(it) for it in snapshot.services.values()}
+    own = {it.service for it in copy.bindings}
+
+    def is_foreign(service: str) -> bool:
+        if service in stacks:
+            return stacks[service] != stack
+        # A removed service keeps its data. A name in parentheses stands for no service.
+        return service not in own and not service.startswith((f"{stack}_", "("))
+
+    users = {it.service for it in all_bindings(snapshot) if overlaps(it.volume)}
+    for service in snapshot.services.values():
+        if any(overlaps(it.source) for it in service.spec.task.mounts):
+            users.add(service.spec.name)
+    for user in sorted(filter(is_foreign, users)):
+        raise refusal(
+            exported,
+            f"{user} uses {volume}, and is not part of {stack}. Deploy {stack} with storage of "
+            "its own first",
+        )
+
+
+def _check_users(
+    snapshot: Snapshot, copies: tuple[RestoredCopy, ...], stack: str, now: float
+) -> None:
+    """Check that the restore can stop every user of the data, and will learn that it has."""
+    nodes = snapshot.nodes
+    replaced = {nodes[node].id for it in copies for node in it.nodes if node in nodes}
+    silent = {it for it in replaced if may_run_orphans(snapshot, nodes[it], now)}
+    for task in users_of(snapshot, copies):
+        if task.node in nodes and nodes[task.node].state is not NodeState.READY:
+            silent.add(task.node)
+        elif is_standalone(task) or stack_of(task) != stack:
+            raise ConflictError(
+                f"{task.service_name} is using the data, and is not part of {stack}. Stop it first"
+            )
+    if silent:
+        raise ConflictError(
+            f"tasks may still be writing on {', '.join(node_name(nodes[it]) for it in sorted(silent))}"
+            ". Try again when that node is ready. If it is lost, power off its host and run "
+            f"`hivewire node rm --force {' '.join(sorted(silent))}`"
+        )
+
+
+def _check_other_transfers(snapshot: Snapshot, copies: Sequence[RestoredCopy], stack: str) -> None:
+    volumes = {it.volume for it in copies}
+    for move in snapshot.moves.values():
+        for volume in sorted(volumes.intersection(move.volumes)):
+            raise ConflictError(f"volume {volume} is being moved or restored. Try again afterward")
+    covered = {(it.volume, it.service, it.slot) for copy in copies for it in copy.bindings}
+    for other in snapshot.restores.values():
+        theirs = {(it.volume, it.service, it.slot) for one in other.copies for it in one.bindings}
+        if other.stack == stack:
+            # Its copies may be half installed, so only a restore of all of them can take over.
+            is_in_the_way = other.phase is RestorePhase.INSTALLING and not theirs <= covered
+        else:
+            is_in_the_way = other.is_replacing and any(it.volume in volumes for it in other.copies)
+        if is_in_the_way:
+            raise ConflictError(
+                f"an earlier restore of {other.stack} has not finished. Wait for it, or repeat it"
+            )
+
+
+def _without_images(copy: RestoredCopy) -> RestoredCopy:
+    return replace(copy, bindings=tuple(replace(it, image="") for it in copy.bindings))
+
+
+def _bindings(copies: Sequence[RestoredCopy]) -> list[VolumeBinding]:
+    return [binding for it in copies for binding in it.bindings]
+
+
+def _images(
+    snapshot: Snapshot,
+    copies: Sequence[RestoredCopy],
+    members: Mapping[str, Service],
+    manifest: StackManifest,
+) -> Iterator[tuple[str, str]]:
+    """Yield the servers whose data was written by another image, each with that image."""
+    for name, image in {it.service: it.image for it in _bindings(copies) if it.image}.items():
+        written = parse_reference(image)
+        service = members.get(name)
+        if service is None or digest_of(service.spec.task.image) == written.digest:
+            continue
+        # Another image would run a job, or a task that has exited, once more.
+        if service.spec.purpose is not Purpose.SERVER or exited_replicas(snapshot, service):
+            continue
+        task = service.spec.task
+        is_version = is_container_image(task.image) and (
+            (task.is_image_local and image in manifest.images)
+            or parse_reference(task.image).repository == written.repository
+        )
+        if not is_version:  # an archive must not choose the program that gets a service's secrets
+            raise ConflictError(
+                f"the data of {name} was written by {image}, but the service runs {task.image}. "
+                "Deploy that image first or, to use the data with the current one, add "
+                "--keep-images"
+            )
+        yield name, image
+
+
+def _stages(
+    snapshot: Snapshot, stack: str, members: Mapping[str, Service]
+) -> tuple[tuple[str, ...], ...]:
+    releases = (
+        JsonObject({"Spec": {"Labels": it.labels}})
+        for it in snapshot.files.values()
+        if it.labels.get(STACK_LABEL) == stack and RELEASE_LABEL in it.labels
+    )
+    return tuple(map(tuple, stop_stages(members, recorded_depends_on(releases))))
+
+
+def _notes(
+    snapshot: Snapshot,
+    copies: Sequence[RestoredCopy],
+    destinations: Sequence[Destination],
+    members: Mapping[str, Service],
+) -> Iterator[str]:
+    placed = {it.number for it in copies}
+    for one in destinations:
+        if one.number not in placed:
+            yield (
+                f"{one.exported.name} of node {one.exported.node} is left out, because its global "
+                "service has no further node."
+            )
+    nodes = {it.owner: it.node for it in _bindings(copies)}
+    for volume in snapshot.volumes:
+        restored = Counter(node for it in copies if it.volume == volume for node in it.nodes)
+        for binding in bindings_of(snapshot, volume):
+            if binding.service not in members or restored[binding.node]:
+                continue
+            is_reachable = binding.node == nodes.get(binding.owner, binding.node)
+            if is_reachable and binding.node in snapshot.nodes:
+                yield f"{binding.owner} keeps its current data in {volume}, which is not restored."
+            else:
+                yield f"{binding.owner} waits until you restore, move or release {volume} too."
+    for node in sorted({it.node for it in copies}):
+        if snapshot.nodes[node].spec.availability is Availability.PAUSE:
+            name = node_name(snapshot.nodes[node])
+            yield (
+                f"Node {name} is paused. Afterward, run `hivewire node update --availability "
+                f"active {name}`."
+            )

@@ -1,0 +1,89 @@
+"""The record of a `stack restore`, from which its remaining steps follow (pure).
+
+Source: `docs/design/restores.md`.
+"""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from cluster.model.ids import NodeId
+from cluster.model.protocol_level import Since
+from cluster.model.volume import VolumeBinding
+
+STACK_RESTORES = Since(4, "`stack restore`")
+
+
+class RestorePhase(StrEnum):
+    """The phases of a restore, in order. `ABORTED` can take the place of any later one."""
+
+    STAGING = "staging"
+    """The nodes unpack the archive beside the data. No task or binding is affected."""
+    STOPPING = "stopping"
+    """The restore is committed. The stack's tasks stop, and no new one is assigned."""
+    INSTALLING = "installing"
+    """All tasks have stopped, and the bindings are changed. The nodes swap the directories."""
+    STARTING = "starting"
+    """All directories are swapped. The services are released, their dependencies first."""
+    DONE = "done"
+    ABORTED = "aborted"
+    """It has failed before its commit, or a later restore has taken its place."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoredCopy:
+    """One directory of an archive, and its place in the cluster."""
+
+    number: int
+    """Its index in the archive's manifest."""
+    volume: str
+    """The name of the volume that it becomes, or an absolute host path."""
+    node: NodeId
+    bindings: tuple[VolumeBinding, ...]
+    """The bindings of its replicas, all to `node`."""
+    replaces: tuple[NodeId, ...] = ()
+    """The nodes to which these replicas have been bound. They may be removed, or be `node`."""
+    labels: dict[str, str] = field(default_factory=dict)
+    is_nested: bool = False
+    """Whether it is inside another host path of the restore, which brings its files along."""
+
+    @property
+    def is_host_path(self) -> bool:
+        """Whether it is a path of the host, rather than a volume."""
+        return self.volume.startswith("/")
+
+    @property
+    def nodes(self) -> frozenset[NodeId]:
+        """The nodes on which no task may use the volume while it is replaced."""
+        return frozenset({self.node, *self.replaces})
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """A restore of a stack's data."""
+
+    id: str
+    stack: str
+    copies: tuple[RestoredCopy, ...]
+    stages: tuple[tuple[str, ...], ...]
+    """The names of the stack's services in the order in which they stop."""
+    suffix: str
+    """The end of the names under which the replaced data is kept."""
+    updated_at: float
+    """The Unix time of the last renewal, or of the last release of a stage."""
+    phase: RestorePhase = RestorePhase.STAGING
+    pending: tuple[int, ...] = ()
+    """The numbers of the copies that their nodes must still install or, at the end, clean up."""
+    started_stages: int = 0
+    """The number of stages, from the last one, whose tasks may be assigned again."""
+    error: str = ""
+    """Why the last attempt to install a copy has failed, or why a copy is lost."""
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether it is committed, and some of its directories may still have the old data."""
+        return self.phase in (RestorePhase.STOPPING, RestorePhase.INSTALLING)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it has no more effect on tasks."""
+        return self.phase in (RestorePhase.DONE, RestorePhase.ABORTED)

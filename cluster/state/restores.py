@@ -1,0 +1,166 @@
+"""The transitions of a stack restore, and the tasks that it holds back (pure).
+
+Invariants:
+- A stack has at most one committed restore. From its commit until all of its copies are installed,
+  no task of the stack is assigned, so none sees old and new data together.
+- A step that does not apply to the current phase is ignored, so each can be repeated. Only the
+  commit is rejected instead.
+
+Source: `docs/design/restores.md`.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import assert_never
+
+from cluster.model.errors import ConflictError
+from cluster.model.ids import NodeId
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.restore import Restore, RestoredCopy, RestorePhase
+from cluster.model.task import Task
+from cluster.model.volume import VolumeBinding, mounted_volumes, volume_name, writes_to_host
+from cluster.state.changes import AdvanceRestore, BeginRestore, RestoreStep
+from cluster.state.snapshot import Snapshot
+
+_PHASES = {
+    RestoreStep.RENEW: (RestorePhase.STAGING,),
+    RestoreStep.ABORT: (RestorePhase.STAGING,),
+    RestoreStep.COMMIT: (RestorePhase.STAGING,),
+    RestoreStep.CONFIRM_STOP: (RestorePhase.STOPPING,),
+    RestoreStep.INSTALL: (RestorePhase.INSTALLING,),
+    RestoreStep.FAIL: (RestorePhase.INSTALLING,),
+    RestoreStep.START: (RestorePhase.STARTING,),
+    RestoreStep.CLEAN: (RestorePhase.DONE, RestorePhase.ABORTED),
+}
+"""The phases in which each step applies."""
+
+
+def stack_of(task: Task) -> str:
+    """Return the name of a task's stack, or ""."""
+    return task.service_labels.get(STACK_LABEL, "")
+
+
+def sources_of(task: Task) -> set[str]:
+    """Return the named volumes of a task, and the host paths to which it can write."""
+    paths = {volume_name(task, it) for it in task.spec.mounts if writes_to_host(it)}
+    return mounted_volumes(task) | paths
+
+
+def holding_restore(snapshot: Snapshot, task: Task) -> Restore | None:
+    """Return the restore for which a task must wait before it is assigned, if there is one."""
+    for restore in snapshot.restores.values():
+        is_member = stack_of(task) == restore.stack
+        if restore.is_replacing:
+            if is_member or not sources_of(task).isdisjoint(it.volume for it in restore.copies):
+                return restore
+        elif restore.phase is RestorePhase.STARTING and is_member:
+            started = restore.stages[::-1][: restore.started_stages]
+            if not any(task.service_name in stage for stage in started):
+                return restore
+    return None
+
+
+def apply_restore(snapshot: Snapshot, change: BeginRestore | AdvanceRestore) -> Snapshot:
+    """Apply a step of a restore, and return the resulting snapshot.
+
+    Raises:
+        ConflictError: If a restore that has been aborted is committed.
+    """
+    if isinstance(change, BeginRestore):
+        return _begin(snapshot, change.restore)
+    restore = snapshot.restores.get(change.id)
+    if restore is None or restore.phase not in _PHASES[change.step]:
+        if change.step is RestoreStep.COMMIT:
+            raise ConflictError("it has timed out, or another restore of the stack has begun")
+        return snapshot
+    if change.step is RestoreStep.COMMIT:
+        for other in snapshot.restores.values():
+            if other.stack == restore.stack and other is not restore and not other.is_over:
+                snapshot = _put(snapshot, _entered(other, RestorePhase.ABORTED))
+    elif change.step is RestoreStep.CONFIRM_STOP:
+        snapshot = _rebind(snapshot, restore)
+    return _put(snapshot, _advanced(restore, change))
+
+
+def _begin(snapshot: Snapshot, restore: Restore) -> Snapshot:
+    """Add a restore. It ends an upload for the same stack, whose client may be gone."""
+    table = {
+        key: _entered(other, RestorePhase.ABORTED)
+        if (other.stack, other.phase) == (restore.stack, RestorePhase.STAGING)
+        else other
+        for key, other in snapshot.restores.items()
+        if other.pending or not other.is_over
+    }
+    return replace(snapshot, restores={**table, restore.id: restore})
+
+
+def _advanced(restore: Restore, change: AdvanceRestore) -> Restore:  # noqa: PLR0911  (one match)
+    pending = tuple(it for it in restore.pending if it != change.number)
+    match change.step:
+        case RestoreStep.RENEW:
+            return replace(restore, updated_at=change.timestamp)
+        case RestoreStep.ABORT:
+            return _entered(restore, RestorePhase.ABORTED)
+        case RestoreStep.COMMIT:
+            return replace(restore, phase=RestorePhase.STOPPING)
+        case RestoreStep.CONFIRM_STOP:
+            return _entered(restore, RestorePhase.INSTALLING)
+        case RestoreStep.INSTALL:
+            phase = RestorePhase.INSTALLING if pending else RestorePhase.STARTING
+            return replace(restore, phase=phase, pending=pending, error=change.error)
+        case RestoreStep.FAIL:
+            return replace(restore, error=change.error) if pending != restore.pending else restore
+        case RestoreStep.START:
+            if change.number > len(restore.stages):
+                return _entered(restore, RestorePhase.DONE)
+            count = max(change.number, restore.started_stages)
+            return replace(restore, started_stages=count, updated_at=change.timestamp)
+        case RestoreStep.CLEAN:
+            # The rest of the record stays until the next restore, for a client that waits for it.
+            return replace(restore, pending=pending, copies=restore.copies if pending else ())
+        case _:
+            assert_never(change.step)
+
+
+def _entered(restore: Restore, phase: RestorePhase) -> Restore:
+    """Return a restore at the start of a phase in which the node of each copy has work to do."""
+    pending = tuple(it.number for it in restore.copies if not it.is_nested)
+    return replace(restore, phase=phase, pending=pending)
+
+
+def _put(snapshot: Snapshot, restore: Restore) -> Snapshot:
+    return replace(snapshot, restores={**snapshot.restores, restore.id: restore})
+
+
+def _rebind(snapshot: Snapshot, restore: Restore) -> Snapshot:
+    """Bind the replicas to their new copies, and mark those that stay behind as stale."""
+    volumes, stale = dict(snapshot.volumes), dict(snapshot.stale_copies)
+    for name in dict.fromkeys(it.volume for it in restore.copies):
+        copies = [it for it in restore.copies if it.volume == name]
+        moved = {node: copy for copy in copies for node in copy.replaces}
+        bindings = [_followed(it, moved) for it in volumes.get(name, {}).values()]
+        bindings += (binding for copy in copies for binding in copy.bindings)
+        volumes[name] = {it.owner: it for it in bindings}
+        if not copies[0].is_host_path:
+            current = {it.node for it in copies}
+            successors = {node: it.node for node, it in moved.items()}
+            stale[name] = {
+                node: successors.get(successor, successor) if node not in moved else successor
+                for node, successor in (stale.get(name, {}) | successors).items()
+                if node not in current and node in snapshot.nodes
+            }
+    versions = {it.volume: snapshot.index for it in restore.copies}
+    return replace(
+        snapshot,
+        volumes=volumes,
+        stale_copies={name: nodes for name, nodes in stale.items() if nodes},
+        volume_versions=snapshot.volume_versions | versions,
+    )
+
+
+def _followed(binding: VolumeBinding, moved: Mapping[NodeId, RestoredCopy]) -> VolumeBinding:
+    """Return a binding on the new node of its copy. Others' host paths are their own data."""
+    copy = moved.get(binding.node)
+    if copy is None or copy.is_host_path or binding.is_released or not binding.slot:
+        return binding
+    return replace(binding, node=copy.node, node_name=copy.bindings[0].node_name, restored_since=())
