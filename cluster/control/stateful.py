@@ -112,6 +112,9 @@ class StatefulPlacement:
         """Return the nodes to which a pending task is limited, or None if there is no limit."""
         if restore := holding_restore(self._snapshot, task):
             return Restriction(frozenset(), f"stack {restore.stack} is being restored")
+        return self._volume_restriction(task)
+
+    def _volume_restriction(self, task: Task) -> Restriction | None:
         bound = self._binding_restriction(task)
         if not mounts_of(task):
             return bound

@@ -45,6 +45,8 @@ class RestoredCopy:
     labels: dict[str, str] = field(default_factory=dict)
     is_nested: bool = False
     """Whether it is inside another host path of the restore, which brings its files along."""
+    resolved_path: str = ""
+    """For a host path, that path without symbolic links, as the user has seen it in the plan."""
 
     @property
     def is_host_path(self) -> bool:
@@ -87,3 +89,9 @@ class Restore:
     def is_over(self) -> bool:
         """Whether it has no more effect on tasks."""
         return self.phase in (RestorePhase.DONE, RestorePhase.ABORTED)
+
+
+def kept_name(target: str, suffix: str) -> str:
+    """Return the name or path to which the data of a volume or host path is renamed."""
+    directory, slash, name = target.rpartition("/")
+    return f"{directory}{slash}{name:.200}-{suffix}"

@@ -6,6 +6,7 @@
     docker/volumes/NAME/_data      Docker's layout, so that tools that look for volumes find them
     docker/.deleted/               removed volumes whose files are not yet deleted
     docker/.staging/MOVE/NAME      an incoming copy of `volume move` or `volume restore`
+    docker/volumes/.restore-*      a copy of `stack restore` (`restore_staging`)
 
 If docker/volumes is on a disk of its own, it also holds the last two (`transit`).
 
@@ -427,15 +428,19 @@ class Catalog:
         self._volumes[name] = replace(self.find(name), is_being_filled=is_being_filled)
         self.save()
 
+    def prepare_directory(self) -> None:
+        """Create the directory of all volumes, or raise if it is unusable."""
+        self._load()
+        self._check_known("")
+        self.save()
+
     def open_staging(self, move: str, size_bytes: int) -> None:
         """Start accepting volume data from another node, for the volume move with the ID `move`.
 
         Raises OSError unless the disk has space for `size_bytes`.
         """
         check_name(move)
-        self._load()
-        self._check_known("")
-        self.save()
+        self.prepare_directory()
         check_space(self.directory, size_bytes)
         self.transit.open(move)
 
@@ -447,7 +452,22 @@ class Catalog:
         Raises:
             ConflictError: If a volume with the same name already exists.
         """
-        staged = self.transit.staged(move, volume.name).parent
+        self._install(self.transit.staged(move, volume.name).parent, volume)
+
+    def swap(self, staged: Path, volume: Volume, kept_as: str, ended: Collection[str]) -> None:
+        """Turn the directory `staged` into a volume, after `set_aside` for one with its name.
+
+        A replaced volume passes on its labels. An interrupted call can be repeated.
+        """
+        self._load()
+        self._check_known(volume.name)
+        if (old := self._volumes.get(volume.name)) and ANONYMOUS not in old.labels:
+            volume = replace(volume, labels=old.labels)
+        if kept_as not in self._volumes:
+            self.set_aside(volume.name, kept_as, ended)
+        self._install(staged, volume)
+
+    def _install(self, staged: Path, volume: Volume) -> None:
         final = self.directory / volume.name
         if volume.name in self._volumes or final.exists():
             raise ConflictError(f"volume {volume.name} already exists")

@@ -250,6 +250,14 @@ class VolumeStore:
         """Rename a volume, and return whether it existed. See `Catalog.set_aside`."""
         return await self._change(partial(self._catalog.set_aside, name, new_name, ended))
 
+    async def prepare_directory(self) -> None:
+        """See `Catalog.prepare_directory`."""
+        await self._in_thread(self._catalog.prepare_directory)
+
+    async def swap(self, staged: Path, volume: Volume, kept_as: str, ended: Collection[str]) -> None:
+        """Put a directory in the place of a volume, which is renamed. See `Catalog.swap`."""
+        await self._change(partial(self._catalog.swap, staged, volume, kept_as, ended))
+
     async def set_departed(self, name: str, slots: list[str]) -> None:
         """Replace the list of the slots whose data in the volume `name` is now on another node."""
         await self._in_thread(partial(self._catalog.set_departed, name, slots))

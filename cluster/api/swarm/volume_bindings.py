@@ -17,6 +17,7 @@ from cluster.api.swarm.existing_volumes import EXISTING, report_departure
 from cluster.control.recovery.conflicts import dismiss
 from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
+from cluster.control.volumes.callers import check_callers
 from cluster.formats.engine_api.fields import Json
 from cluster.formats.volumes.tar_format import HOSTNAMES_MAX
 from cluster.model.errors import FailedPreconditionError, NotFoundError
@@ -92,7 +93,8 @@ async def release(backend: StoreAndRemote, request: web.Request) -> web.Response
     The query parameters are `volume` (a name) and `node` (an ID).
 
     Raises:
-        FailedPreconditionError: If the volume is being moved or is in use on a live node.
+        FailedPreconditionError: If the volume is being moved, is in use on a live node, or is
+            the last copy of a service whose callers run.
         NotFoundError: If the volume is not bound to the node.
     """
     volume, node = request.query.get("volume", ""), NodeId(request.query.get("node", ""))
@@ -109,7 +111,10 @@ async def release(backend: StoreAndRemote, request: web.Request) -> web.Response
             if dismissal:
                 return dismissal, None
             raise NotFoundError(f"volume {volume!r} is not bound to node {node!r}")
-        return [premise, *dismissal, *release_changes(latest, volume, node)], None
+        changes = release_changes(latest, volume, node)
+        if not any(isinstance(it, PutVolumeBinding) for it in changes):  # no user stays bound
+            check_callers(latest, volume, node)
+        return [premise, *dismissal, *changes], None
 
     await backend.transact(decide)
     nodes = snapshot.nodes.values()  # the slots may now return to a node that they have left

@@ -163,5 +163,5 @@ def _relative_sources(words: str) -> Iterator[str]:
     """Yield the relative paths that `hashed_name` shortens to `words`, such as `./db/data`."""
     first, *others = words.split("-")
     for separators in product("/-_.", repeat=len(others)):
-        path = first + "".join(map(str.__add__, separators, others))
+        path = first + "".join(map(str.__add__, separators, others, strict=True))
         yield from (prefix + path for prefix in ("", "./", "../", ".", "./."))

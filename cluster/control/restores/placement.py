@@ -113,10 +113,10 @@ class _Placer:
             return []  # a global service now has fewer tasks
         limits = " and ".join(self._constraints(group))
         owners = ", ".join(sorted({it.owner for it in bindings}))
-        cause = (
-            misfit or f"no node is ready{limits and f', meets {limits},'} and has no such volume"
-        )
-        raise refusal(group[0].exported, f"{owners} needs a node, but {cause}. Add a node")
+        cause = misfit or "each ready node has another replica's copy"
+        if not self._allowed(group):
+            cause = f"no ready node meets {limits or '--node'}"
+        raise refusal(group[0].exported, f"{owners} needs a node, but {cause}")
 
     def _replaced_nodes(self, one: Destination) -> tuple[NodeId, ...]:
         """Return the nodes of the copies whose place a directory takes."""

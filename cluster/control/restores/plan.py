@@ -19,7 +19,7 @@ from cluster.control.restores.steps import users_of
 from cluster.control.slots import exited_replicas
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.images.reference import parse_reference
-from cluster.formats.releases.stop_order import recorded_depends_on, stop_stages
+from cluster.formats.releases.stop_order import stop_stages
 from cluster.formats.volumes.stack_archive import ExportedVolume, StackManifest
 from cluster.model.container import is_container_image
 from cluster.model.errors import ConflictError, InvalidArgumentError
@@ -33,6 +33,7 @@ from cluster.model.stack.purpose import Purpose
 from cluster.model.stack.release import RELEASE_LABEL
 from cluster.model.task import is_standalone
 from cluster.model.volume import VolumeBinding, is_system_path
+from cluster.state.dependencies import depends_on_of
 from cluster.state.restores import stack_of
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import all_bindings, bindings_of
@@ -61,6 +62,8 @@ class RestorePlan:
     """The deployed services that get another image, and that image."""
     unmounted_paths: tuple[str, ...]
     """The host paths that only the archive names, and that therefore need the user's consent."""
+    mounted: frozenset[int] = field(compare=False)
+    """The numbers of the copies that a deployed service mounts."""
     stages: tuple[tuple[str, ...], ...] = field(compare=False)
     notes: tuple[str, ...] = field(compare=False)
 
@@ -99,8 +102,9 @@ def plan_restore(
         copies,
         dict(_images(snapshot, copies, members, manifest)),
         tuple(sorted({it.volume for it in unmounted})),
-        _stages(snapshot, stack, members),
-        tuple(_notes(snapshot, copies, destinations, members)),
+        frozenset(it.number for it in destinations if it.is_mounted),
+        tuple(map(tuple, stop_stages(members, depends_on_of(snapshot, stack)))),
+        (*_notes(snapshot, copies, destinations, members), *_image_notes(manifest, options, names, members)),
     )
 
 
@@ -214,10 +218,10 @@ def _check_users(
             raise ConflictError(
                 f"{task.service_name} is using the data, and is not part of {stack}. Stop it first"
             )
-    if silent:
+    if names := ", ".join(node_name(nodes[it]) for it in sorted(silent)):
         raise ConflictError(
-            f"tasks may still be writing on {', '.join(node_name(nodes[it]) for it in sorted(silent))}"
-            ". Try again when that node is ready. If it is lost, power off its host and run "
+            f"tasks may still be writing on node {names}. Try again when it is ready. If it is "
+            f"lost, power off its host and run "
             f"`hivewire node rm --force {' '.join(sorted(silent))}`"
         )
 
@@ -262,7 +266,7 @@ def _images(
         if service is None or digest_of(service.spec.task.image) == written.digest:
             continue
         # Another image would run a job, or a task that has exited, once more.
-        if service.spec.purpose is not Purpose.SERVER or exited_replicas(snapshot, service):
+        if service.spec.purpose is Purpose.ONE_OFF or exited_replicas(snapshot, service):
             continue
         task = service.spec.task
         is_version = is_container_image(task.image) and (
@@ -276,17 +280,6 @@ def _images(
                 "--keep-images"
             )
         yield name, image
-
-
-def _stages(
-    snapshot: Snapshot, stack: str, members: Mapping[str, Service]
-) -> tuple[tuple[str, ...], ...]:
-    releases = (
-        JsonObject({"Spec": {"Labels": it.labels}})
-        for it in snapshot.files.values()
-        if it.labels.get(STACK_LABEL) == stack and RELEASE_LABEL in it.labels
-    )
-    return tuple(map(tuple, stop_stages(members, recorded_depends_on(releases))))
 
 
 def _notes(
@@ -320,3 +313,18 @@ def _notes(
                 f"Node {name} is paused. Afterward, run `hivewire node update --availability "
                 f"active {name}`."
             )
+
+
+def _image_notes(
+    manifest: StackManifest, options: RestoreOptions, names: Names, members: Mapping[str, Service]
+) -> Iterator[str]:
+    """Name the archive's images that only a tag can give to a service. The archive sets none."""
+    writers = {it.service for volume in manifest.volumes for it in volume.replicas}
+    others = (it for it in manifest.services if it.name not in writers)
+    images = {it.image for it in others if names.service(it.name) not in members}
+    for image in () if options.keeps_images else sorted(images.intersection(manifest.images)):
+        reference = parse_reference(image)
+        yield (
+            f"To deploy {reference.tagged.familiar()} without building or loading it, run "
+            f"`hivewire image tag {reference.pinned.familiar()} {reference.tagged.familiar()}`."
+        )

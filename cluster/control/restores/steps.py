@@ -5,14 +5,15 @@ leader asks the nodes to perform (`cluster.api.admin.restore_driver`). Neither n
 the manager that has begun a restore.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from random import Random
 
 from cluster.control.clock import DeadlineClock
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, is_serving, slot_key, slots_of, stop
-from cluster.model.node import NodeState
+from cluster.model.ids import NodeId
+from cluster.model.node import NodeState, node_name
 from cluster.model.restore import Restore, RestoredCopy, RestorePhase
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
@@ -107,9 +108,11 @@ def stopping_tasks(snapshot: Snapshot, restore: Restore) -> list[Task]:
     awaited = {it.id: it for it in users_of(snapshot, restore.copies)}
     for task in snapshot.tasks.values():
         node = snapshot.nodes.get(task.node) if task.node else None
-        if node and _may_run(task) and stack_of(task) == restore.stack and not is_standalone(task):
-            if is_live(task) or node.state is not NodeState.DOWN:
-                awaited[task.id] = task
+        is_member = stack_of(task) == restore.stack and not is_standalone(task)
+        if node is None or not is_member or not _may_run(task):
+            continue
+        if is_live(task) or node.state is not NodeState.DOWN:
+            awaited[task.id] = task
     stages = {name: number for number, stage in enumerate(restore.stages) for name in stage}
     first = min((stages.get(it.service_name, -1) for it in awaited.values()), default=0)
     return [it for it in awaited.values() if stages.get(it.service_name, -1) == first]
@@ -129,8 +132,32 @@ def starting_tasks(snapshot: Snapshot, restore: Restore) -> list[Task]:
         if service.spec.name in names and not service.spec.is_scheduled
         for task in snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
         if is_live(task) and task.status.state is not TaskState.PENDING
-        if service.spec.purpose is not Purpose.SERVER or not is_serving(task)
+        if service.spec.purpose is Purpose.ONE_OFF or not is_serving(task)
     ]
+
+
+def describe_wait(snapshot: Snapshot, restore: Restore) -> str:
+    """Return what a committed restore is waiting for, or "" between two steps."""
+    if restore.phase is RestorePhase.INSTALLING:
+        nodes = {it.copy.node for it in _pending_work(restore)}
+        return f"Replacing the data{_describe_absent(snapshot, nodes)}"
+    if restore.phase is RestorePhase.STOPPING:
+        verb, tasks = "Stopping", stopping_tasks(snapshot, restore)
+    elif restore.phase is RestorePhase.STARTING:
+        verb, tasks = "Starting", starting_tasks(snapshot, restore)
+    else:
+        return ""
+    names = ", ".join(sorted({it.service_name for it in tasks}))
+    return names and f"{verb} {names}{_describe_absent(snapshot, {it.node for it in tasks})}"
+
+
+def _describe_absent(snapshot: Snapshot, nodes: Container[NodeId | None]) -> str:
+    return "".join(
+        f"; waiting for node {node_name(it)}. If it is lost, power off its host and run "
+        f"`hivewire node rm --force {it.id}`"
+        for it in snapshot.nodes.values()
+        if it.id in nodes and it.state is NodeState.DOWN
+    )
 
 
 def _may_run(task: Task) -> bool:
@@ -148,7 +175,7 @@ def _stop_next_stage(snapshot: Snapshot, restore: Restore, now: float, rng: Rand
             continue
         service = snapshot.services.get(task.service)
         slot = slots_of(snapshot.tasks.by_service[task.service].values())[slot_key(task)]
-        if service and service.spec.purpose is Purpose.SERVER and slot.newest is task:
+        if service and service.spec.purpose is not Purpose.ONE_OFF and slot.newest is task:
             updates = SlotUpdates(service, EligibleNodes(snapshot), DeadlineClock(now), rng)
             changes.append(updates.new_task(slot.key, before=task))
         changes += stop(task, TaskState.SHUTDOWN, now)

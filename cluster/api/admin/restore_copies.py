@@ -1,0 +1,192 @@
+"""The routes with which a manager has a node check, unpack, install and clean up a restored copy.
+
+Each takes a `CopyRequest` in the query parameter `copy`, and all but the upload can be repeated.
+See `cluster.volumes.restore_staging` for the files.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from urllib.parse import urlencode
+
+import msgspec
+from aiohttp import web
+
+from cluster.api.admin.volume_helpers import unpack_request
+from cluster.api.backend.local_node import LocalNode
+from cluster.api.engine.volumes import ended_tasks
+from cluster.api.http.request import json_response
+from cluster.api.http.routes import RouteTable
+from cluster.control.bindings.host_paths import is_shared_directory, is_within
+from cluster.control.volumes.removal import VolumeRemoval
+from cluster.formats.volumes.driver import check_name
+from cluster.linux.free_space import check_space
+from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
+from cluster.model.label_names import STACK_LABEL
+from cluster.model.restore import Restore, RestoredCopy, kept_name
+from cluster.model.volume import is_system_path
+from cluster.volumes import restore_staging
+from cluster.volumes.catalog import Volume
+
+COPIES_PATH = "/hivewire/restored-copies"
+routes = RouteTable()
+
+
+class CopyRequest(msgspec.Struct):
+    """One copy of a restore, as its node needs to know it."""
+
+    restore: str
+    number: int
+    target: str
+    """A volume's name, or a host path. Except for the check, that has no symbolic links."""
+    suffix: str = ""
+    """See `Restore.suffix`."""
+    labels: dict[str, str] = {}
+    size_bytes: int = 0
+
+    @classmethod
+    def of(cls, restore: Restore, copy: RestoredCopy) -> CopyRequest:
+        """Return the request for a copy of a recorded restore."""
+        target = copy.resolved_path or copy.volume
+        return cls(restore.id, copy.number, target, restore.suffix, copy.labels)
+
+    def path(self, action: str) -> str:
+        """Return the path and query of a route."""
+        return f"{COPIES_PATH}/{action}?{urlencode({'copy': msgspec.json.encode(self)})}"
+
+    @property
+    def is_host_path(self) -> bool:
+        """Whether the target is a path of the host, rather than a volume."""
+        return self.target.startswith("/")
+
+    @property
+    def staging_name(self) -> str:
+        """The name of its staging directory, which no volume can have."""
+        return f".restore-{self.restore}-{self.number}"
+
+
+class Target(msgspec.Struct):
+    """What a node has in the place of a copy."""
+
+    exists: bool
+    resolved_path: str = ""
+    """For a host path, that path without symbolic links."""
+    stack: str = ""
+    """For a volume, the stack that its labels name."""
+
+
+@routes.post(COPIES_PATH + "/check")
+async def check(backend: LocalNode, request: web.Request) -> web.Response:
+    """Respond with the `Target`, or with the reason why it cannot be replaced."""
+    store = backend.volumes
+    async with _reading(backend, request) as (copy, destination):
+        if not copy.is_host_path:
+            volume = await _existing_volume(backend, copy.target)
+            with suppress(FileNotFoundError):  # the node has no volume yet
+                parent = destination.parent
+                await store.storage.call(parent, check_space, parent, copy.size_bytes)
+            stack = volume.labels.get(STACK_LABEL, "") if volume else ""
+            return json_response(Target(volume is not None, stack=stack))
+        resolve = restore_staging.resolve_host_path
+        path = await store.storage.call(destination, resolve, copy.target, copy.size_bytes)
+        own = str(store.docker_root.parent)
+        if is_within(path, own) or is_within(own, path):
+            raise ConflictError(f"{copy.target} overlaps with the node's data root")
+        if is_system_path(path) or is_shared_directory(path):
+            raise ConflictError(f"{copy.target} leads to {path}")
+        return json_response(Target(await store.storage.call(path, os.path.lexists, path), path))
+
+
+@routes.put(COPIES_PATH + "/archive")
+async def unpack(backend: LocalNode, request: web.Request) -> web.Response:
+    """Unpack and verify the volume archive in the request body, or leave nothing behind."""
+    storage = backend.volumes.storage
+    async with _reading(backend, request) as (copy, destination):
+        if not copy.is_host_path:
+            await backend.volumes.prepare_directory()
+        place = (destination, copy.staging_name)
+        subdirectory = "" if copy.is_host_path else "_data"
+        directory = await storage.call(destination, restore_staging.create, *place, subdirectory)
+        try:
+            unpacked = await unpack_request(backend, request, directory)
+            if unpacked.is_file and not copy.is_host_path:
+                raise ConflictError(f"a single file cannot become the volume {copy.target}")
+            only_file = "file" if unpacked.is_file else ""
+            await storage.call(destination, restore_staging.seal, *place, only_file, timeout_s=None)
+        except BaseException:
+            with suppress(OSError):  # the leader asks for it again
+                await asyncio.shield(_delete(backend, copy, destination))
+            raise
+    return json_response(None)
+
+
+@routes.post(COPIES_PATH + "/install")
+async def install(backend: LocalNode, request: web.Request) -> web.Response:
+    """Rename the target's data, and put the verified copy in its place, unless that is done."""
+    store = backend.volumes
+    async with (
+        _reading(backend, request) as (copy, destination),
+        store.replacement_lock(copy.target),
+    ):
+        # A deposed leader may send this after another restore has taken over.
+        await backend.request_removal(VolumeRemoval(copy.target, move=copy.restore))
+        kept, name = kept_name(copy.target, copy.suffix), copy.staging_name
+        if copy.is_host_path:
+            swap = restore_staging.install_host_path
+            await store.storage.call(destination, swap, destination, name, Path(kept))
+            return json_response(None)
+        find = restore_staging.uninstalled_copy
+        if staged := await store.storage.call(destination.parent, find, destination, name):
+            await _existing_volume(backend, copy.target)
+            volume = Volume(copy.target, backend.now(), copy.labels)
+            await store.swap(staged, volume, kept, {it.id for it in ended_tasks(backend)})
+    return json_response(None)
+
+
+@routes.post(COPIES_PATH + "/clean")
+async def clean(backend: LocalNode, request: web.Request) -> web.Response:
+    """Delete a copy's staging directory, with its files unless they have been installed."""
+    async with (
+        _reading(backend, request) as (copy, destination),
+        backend.volumes.replacement_lock(copy.target),
+    ):
+        await _delete(backend, copy, destination)
+    return json_response(None)
+
+
+async def _delete(backend: LocalNode, copy: CopyRequest, destination: Path) -> None:
+    await backend.volumes.storage.call(
+        destination.parent, restore_staging.delete, destination, copy.staging_name, timeout_s=None
+    )
+
+
+async def _existing_volume(backend: LocalNode, name: str) -> Volume | None:
+    with suppress(NotFoundError):
+        volume = await backend.volumes.find(name)
+        if volume.options:
+            raise ConflictError(f"volume {name} has driver options, and cannot be replaced")
+        return volume
+    return None
+
+
+@asynccontextmanager
+async def _reading(
+    backend: LocalNode, request: web.Request
+) -> AsyncGenerator[tuple[CopyRequest, Path]]:
+    """Yield a request's copy and the path that it replaces, and report disk errors as conflicts."""
+    try:
+        copy = msgspec.json.decode(request.query.get("copy", ""), type=CopyRequest)
+    except msgspec.MsgspecError as error:
+        raise InvalidArgumentError(f"invalid parameter copy: {error}") from error
+    check_name(f"{copy.restore}-{copy.suffix}")
+    try:
+        if copy.is_host_path:
+            yield copy, Path(copy.target)
+        else:
+            check_name(copy.target)
+            volumes = await backend.volumes.storage.locate(backend.volumes.docker_root / "volumes")
+            yield copy, Path(volumes.path) / copy.target
+    except OSError as error:
+        raise ConflictError(str(error)) from error

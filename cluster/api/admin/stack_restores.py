@@ -1,0 +1,321 @@
+"""The `/hivewire/stack-restores` routes: the plan of a restore, its upload, and its state.
+
+The request with the archive ends with the commit. The leader performs the other steps.
+
+Invariant: until the commit, only staging directories and untagged images have been written.
+Source: `docs/design/restores.md`.
+"""
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import partial
+from hashlib import sha256
+
+import msgspec
+from aiohttp import web
+
+from cluster.aio.task_group import ungrouped
+from cluster.api.admin.restore_copies import CopyRequest, Target
+from cluster.api.admin.restore_images import load_image, pull_images, with_images
+from cluster.api.admin.restore_upload import Sink, StackUpload
+from cluster.api.backend.interfaces import StoreAndRemote, StoreLocalAndRemote
+from cluster.api.http.lookup import find_node
+from cluster.api.http.node_client import NodeApi
+from cluster.api.http.request import fresh_snapshot, json_response, query_flag
+from cluster.api.http.routes import RouteTable
+from cluster.api.http.streaming import while_connected
+from cluster.api.local_images.tags import read_local_names
+from cluster.control.bindings.host_paths import is_within
+from cluster.control.restores.naming import refusal
+from cluster.control.restores.plan import RestoreOptions, RestorePlan, plan_restore
+from cluster.control.restores.steps import LEASE_S, describe_wait
+from cluster.formats.volumes.driver import check_name
+from cluster.formats.volumes.stack_archive import StackManifest, Stream
+from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
+from cluster.model.ids import NodeId, new_id
+from cluster.model.protocol_level import check_features
+from cluster.model.restore import Restore, RestoredCopy, RestorePhase, kept_name
+from cluster.state.changes import AdvanceRestore, BeginRestore, Change, RestoreStep
+from cluster.state.snapshot import Snapshot
+from cluster.store.committer import Decision
+
+logger = logging.getLogger(__name__)
+
+RESTORES_PATH = "/hivewire/stack-restores"
+RENEW_PERIOD_S = LEASE_S / 20
+CHECK_TIMEOUT_S = 30.0
+
+routes = RouteTable()
+
+
+@dataclass(frozen=True, slots=True)
+class _Survey:
+    """A plan, and what its nodes have in the place of each copy."""
+
+    manifest: StackManifest
+    options: RestoreOptions
+    plan: RestorePlan
+    targets: dict[int, Target]
+
+    @property
+    def fingerprint(self) -> str:
+        """A digest of everything to which the user agrees."""
+        places = [(it.number, it.volume, it.node) for it in self.plan.copies]
+        agreed = (self.manifest, self.options.stack, places, self.plan.images, self.targets)
+        return sha256(msgspec.json.encode(agreed, order="sorted")).hexdigest()
+
+
+@routes.post(RESTORES_PATH + "/plan")
+async def show_plan(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Respond with the plan for the archive whose start, with the manifest, is the request body.
+
+    The query parameters are `stack`, `keep-images`, and the JSON arrays `exclude` and `nodes`.
+
+    Raises:
+        ConflictError: If the restore would be refused.
+    """
+    try:
+        survey = await _survey(backend, request, await StackUpload(request).manifest())
+    except ClusterError as error:
+        raise _failure(request, error) from error
+    manifest, plan = survey.manifest, survey.plan
+    copies = [
+        {
+            "Name": copy.volume,
+            "ResolvedPath": survey.targets[copy.number].resolved_path,
+            "Exists": survey.targets[copy.number].exists,
+            "Node": copy.bindings[0].node_name,
+            "Owners": [it.owner if it.slot else it.service for it in copy.bindings],
+            "Size": manifest.volumes[copy.number].size_bytes,
+        }
+        for copy in plan.copies
+    ]
+    return json_response(
+        {
+            "Fingerprint": survey.fingerprint,
+            "Stack": manifest.stack,
+            "ExportedAt": manifest.exported_at,
+            "Copies": copies,
+            "Stages": [{"Services": it} for it in plan.stages],
+            "Images": plan.images,
+            "UnmountedPaths": plan.unmounted_paths,
+            "Notes": plan.notes,
+        }
+    )
+
+
+@routes.post(RESTORES_PATH)
+async def restore_stack(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
+    """Unpack the archive in the request body on the nodes, and commit its restore.
+
+    The query parameters are those of `show_plan`, its fingerprint as `plan`, and the JSON array
+    `paths` with the host paths to which the user agrees. The response has the restore's `ID`, and
+    `Kept`, the places at which the replaced data will be.
+
+    Raises:
+        ConflictError: If the restore is refused, or fails before its commit.
+        UnavailableError: If it is not known whether the commit has succeeded.
+    """
+    upload = StackUpload(request)
+    try:
+        survey = await _survey(backend, request, await upload.manifest())
+        if survey.fingerprint != request.query.get("plan"):
+            raise ConflictError("the cluster has changed since the plan was shown. Try again")
+        for path in sorted(set(survey.plan.unmounted_paths) - _texts(request, "paths")):
+            raise ConflictError(
+                f"only the archive names the host path {path}. To replace it, add --path {path}"
+            )
+    except ClusterError as error:
+        raise _failure(request, error) from error
+    restore = _new_restore(backend, survey)
+    try:
+        await _stage_and_commit(backend, request, upload, survey, restore)
+    except ClusterError as error:
+        logger.warning("stack restore failed: stack=%s error=%s", restore.stack, error)
+        if isinstance(error, _UnconfirmedError):
+            raise
+        raise _failure(request, error) from error
+    logger.info("stack restore committed: stack=%s id=%s", restore.stack, restore.id)
+    kept = [
+        {"Name": kept_name(it.resolved_path or it.volume, restore.suffix), "Node": node}
+        for it in restore.copies
+        if survey.targets[it.number].exists and not it.is_nested
+        if (node := it.bindings[0].node_name)
+    ]
+    return json_response({"ID": restore.id, "Kept": kept})
+
+
+@routes.get(RESTORES_PATH + "/{id}")
+async def inspect(backend: StoreAndRemote, request: web.Request) -> web.Response:
+    """Respond with a restore's `Phase`, its `Status` for display, and its last `Error`.
+
+    Raises:
+        NotFoundError: If it has ended, and another restore has begun since.
+    """
+    snapshot = await fresh_snapshot(backend)
+    restore = snapshot.restores.get(request.match_info["id"])
+    if restore is None:
+        raise NotFoundError(f"restore {request.match_info['id']} not found")
+    status = describe_wait(snapshot, restore)
+    return json_response({"Phase": restore.phase, "Status": status, "Error": restore.error})
+
+
+class _UnconfirmedError(UnavailableError):
+    """The commit of a restore may or may not have taken effect."""
+
+
+def _failure(request: web.Request, error: ClusterError) -> ConflictError:
+    stack = request.query.get("stack", "")
+    return ConflictError(f"failed to restore stack {stack}: {error}\nNothing was changed.")
+
+
+def _texts(request: web.Request, parameter: str) -> frozenset[str]:
+    try:
+        return msgspec.json.decode(request.query.get(parameter, "[]"), type=frozenset[str])
+    except msgspec.MsgspecError as error:
+        raise ConflictError(f"invalid parameter {parameter}: {error}") from error
+
+
+async def _survey(
+    backend: StoreLocalAndRemote, request: web.Request, manifest: StackManifest
+) -> _Survey:
+    snapshot = await fresh_snapshot(backend)
+    check_features(AdvanceRestore("", RestoreStep.COMMIT), snapshot.level)
+    options = RestoreOptions(
+        request.query.get("stack", ""),
+        _texts(request, "exclude"),
+        frozenset(find_node(snapshot, it).id for it in _texts(request, "nodes")),
+        keeps_images=query_flag(request, "keep-images"),
+    )
+    check_name(f"{options.stack}_")
+    plan = plan_restore(snapshot, manifest, options, backend.now())
+    needed_bytes = Counter[NodeId]()
+    targets: dict[int, Target] = {}
+    for copy in plan.copies:
+        size_bytes = manifest.volumes[copy.number].size_bytes
+        if not copy.is_host_path:  # the volumes of a node share one disk
+            needed_bytes[copy.node] += size_bytes
+            size_bytes = needed_bytes[copy.node]
+        path = CopyRequest("plan", copy.number, copy.volume, size_bytes=size_bytes).path("check")
+        node = NodeApi(backend, snapshot.nodes[copy.node])
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                targets[copy.number] = await node.call(path, None, Target)
+        except (ConflictError, TimeoutError) as error:
+            cause = str(error) or f"node {node.name} did not respond"
+            raise refusal(manifest.volumes[copy.number], cause) from error
+    survey = _Survey(manifest, options, plan, targets)
+    for copy, cause in _conflicts(survey):
+        raise refusal(manifest.volumes[copy.number], cause)
+    return survey
+
+
+def _conflicts(survey: _Survey) -> Iterator[tuple[RestoredCopy, str]]:
+    """Yield the copies that the answers of their nodes rule out, each with the cause."""
+    stack, targets = survey.options.stack, survey.targets
+    paths = [it for it in survey.plan.copies if it.is_host_path and not it.is_nested]
+    for copy in survey.plan.copies:
+        target = targets[copy.number]
+        is_own = survey.manifest.stack == stack and copy.number in survey.plan.mounted
+        if target.stack not in ("", stack) and not is_own:
+            yield copy, f"volume {copy.volume} belongs to stack {target.stack}"
+        if copy.is_host_path != target.resolved_path.startswith("/"):
+            yield copy, "its node has sent an invalid response"
+    for copy in paths:
+        for other in (it for it in paths if it.node == copy.node and it is not copy):
+            if is_within(targets[copy.number].resolved_path, targets[other.number].resolved_path):
+                yield copy, f"a symbolic link puts {copy.volume} inside {other.volume}"
+
+
+def _new_restore(backend: StoreAndRemote, survey: _Survey) -> Restore:
+    key, now = new_id(backend.rng), backend.now()
+    copies = tuple(
+        replace(it, resolved_path=survey.targets[it.number].resolved_path)
+        for it in survey.plan.copies
+    )
+    suffix = f"before-{datetime.fromtimestamp(now, UTC):%Y%m%d}-{key:.6}"
+    return Restore(key, survey.options.stack, copies, survey.plan.stages, suffix, now)
+
+
+async def _stage_and_commit(
+    backend: StoreLocalAndRemote,
+    request: web.Request,
+    upload: StackUpload,
+    survey: _Survey,
+    restore: Restore,
+) -> None:
+    async def stage() -> None:
+        with ungrouped():
+            async with asyncio.TaskGroup() as group:
+                renewing = group.create_task(_renew(backend, restore))
+                await upload.distribute(_sinks(backend, survey, restore))
+                await pull_images(backend, survey.plan, survey.manifest)
+                renewing.cancel()
+
+    try:
+        await backend.transact(lambda _: ([BeginRestore(restore)], None))
+        await while_connected(request, stage())
+        await _commit(backend, survey, restore)
+    except BaseException:
+        with suppress(ClusterError):  # the lease then expires
+            await _advance(backend, AdvanceRestore(restore.id, RestoreStep.ABORT))
+        raise
+
+
+def _sinks(backend: StoreLocalAndRemote, survey: _Survey, restore: Restore) -> dict[Stream, Sink]:
+    async def unpack(copy: RestoredCopy, chunks: AsyncIterator[bytes]) -> None:
+        node = NodeApi(backend, find_node(backend.snapshot(), copy.node))
+        async with node.request("PUT", CopyRequest.of(restore, copy).path("archive"), chunks):
+            pass
+
+    sinks: dict[Stream, Sink] = {
+        Stream("volumes", it.number): partial(unpack, it)
+        for it in restore.copies
+        if not it.is_nested
+    }
+    if not survey.options.keeps_images:
+        for number, image in enumerate(survey.manifest.images):
+            sinks[Stream("images", number)] = partial(load_image, backend, image)
+    return sinks
+
+
+async def _renew(backend: StoreAndRemote, restore: Restore) -> None:
+    """Keep the lease, and raise ConflictError once the restore cannot succeed."""
+    while True:
+        await asyncio.sleep(RENEW_PERIOD_S)
+        with suppress(UnavailableError):  # an election is shorter than the lease
+            await _advance(backend, AdvanceRestore(restore.id, RestoreStep.RENEW, 0, backend.now()))
+        current = backend.snapshot().restores.get(restore.id)
+        if current is None or current.phase is not RestorePhase.STAGING:
+            raise ConflictError("it has timed out, or another restore of the stack has begun")
+
+
+async def _advance(backend: StoreAndRemote, step: AdvanceRestore) -> None:
+    await backend.transact(lambda _: ([step], None))
+
+
+async def _commit(backend: StoreLocalAndRemote, survey: _Survey, restore: Restore) -> None:
+    """Commit the restore and its images at once, if its plan still holds."""
+    options = replace(survey.options, earlier={it.number: it.node for it in restore.copies})
+    local = await read_local_names(backend.images)
+
+    def decide(snapshot: Snapshot) -> Decision[None]:
+        if plan_restore(snapshot, survey.manifest, options, backend.now()) != survey.plan:
+            raise ConflictError("the stack or its nodes have changed during the upload. Try again")
+        changes: list[Change] = [AdvanceRestore(restore.id, RestoreStep.COMMIT)]
+        changes += with_images(snapshot, survey.plan.images, local, backend.now())
+        return changes, None
+
+    await fresh_snapshot(backend)
+    try:
+        await backend.transact(decide)
+    except UnavailableError as error:
+        raise _UnconfirmedError(
+            f"failed to confirm the restore of stack {restore.stack}: {error}. It changes all "
+            "volumes or none. Run it again"
+        ) from error
