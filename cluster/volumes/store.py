@@ -254,7 +254,9 @@ class VolumeStore:
         """See `Catalog.prepare_directory`."""
         await self._in_thread(self._catalog.prepare_directory)
 
-    async def swap(self, staged: Path, volume: Volume, kept_as: str, ended: Collection[str]) -> None:
+    async def swap(
+        self, staged: Path, volume: Volume, kept_as: str, ended: Collection[str]
+    ) -> None:
         """Put a directory in the place of a volume, which is renamed. See `Catalog.swap`."""
         await self._change(partial(self._catalog.swap, staged, volume, kept_as, ended))
 

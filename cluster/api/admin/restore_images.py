@@ -87,5 +87,7 @@ def _with_image(spec: ServiceSpec, image: str) -> ServiceSpec:
         spec,
         labels=labels,
         task=replace(spec.task, image=image, is_image_local=False),
-        docker=msgspec.json.encode({**document, "Labels": labels, "TaskTemplate": template}).decode(),
+        docker=msgspec.json.encode(
+            {**document, "Labels": labels, "TaskTemplate": template}
+        ).decode(),
     )

@@ -12,10 +12,9 @@ import click
 from cluster.client.completion import names_of
 from cluster.client.connection.api import Client, segment
 from cluster.client.errors import CliError, DaemonUnreachableError
-from cluster.client.terminal.confirm import confirm_on_terminal
 from cluster.client.terminal.options import client
 from cluster.client.terminal.output import Table, echo, show
-from cluster.client.terminal.transfer import transfer_progress
+from cluster.client.terminal.transfer import confirm_on_terminal, transfer_progress
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.volumes.stack_archive import ExportFailedError, StackDecoder, StackManifest
 from cluster.model.restore import RestorePhase

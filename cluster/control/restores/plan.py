@@ -17,7 +17,6 @@ from cluster.control.restores.naming import Destination, Names, refusal
 from cluster.control.restores.placement import NodeChoice, place
 from cluster.control.restores.steps import users_of
 from cluster.control.slots import exited_replicas
-from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.images.reference import parse_reference
 from cluster.formats.releases.stop_order import stop_stages
 from cluster.formats.volumes.stack_archive import ExportedVolume, StackManifest
@@ -30,7 +29,6 @@ from cluster.model.node import Availability, NodeState, node_name
 from cluster.model.restore import RestoredCopy, RestorePhase
 from cluster.model.service import Service
 from cluster.model.stack.purpose import Purpose
-from cluster.model.stack.release import RELEASE_LABEL
 from cluster.model.task import is_standalone
 from cluster.model.volume import VolumeBinding, is_system_path
 from cluster.state.dependencies import depends_on_of
@@ -104,7 +102,10 @@ def plan_restore(
         tuple(sorted({it.volume for it in unmounted})),
         frozenset(it.number for it in destinations if it.is_mounted),
         tuple(map(tuple, stop_stages(members, depends_on_of(snapshot, stack)))),
-        (*_notes(snapshot, copies, destinations, members), *_image_notes(manifest, options, names, members)),
+        (
+            *_notes(snapshot, copies, destinations, members),
+            *_image_notes(manifest, options, names, members),
+        ),
     )
 
 

@@ -1,22 +1,25 @@
 """Decides the next steps of the restores in the cluster state (pure).
 
-`decide` covers the steps that only change that state. `node_work` lists the others, which the
-leader asks the nodes to perform (`cluster.api.admin.restore_driver`). Neither needs the client or
-the manager that has begun a restore.
+`advance` and `start_stages` cover the steps that only change that state. `node_work` lists the
+others, which the leader asks the nodes to perform (`cluster.api.admin.restore_driver`). None needs
+the client or the manager that has begun a restore.
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from random import Random
 
 from cluster.control.clock import DeadlineClock
+from cluster.control.scheduler import assign
 from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, is_serving, slot_key, slots_of, stop
+from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId
 from cluster.model.node import NodeState, node_name
 from cluster.model.restore import Restore, RestoredCopy, RestorePhase
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
+from cluster.state.apply import apply
 from cluster.state.changes import AdvanceRestore, Change, RestoreStep
 from cluster.state.restores import sources_of, stack_of
 from cluster.state.snapshot import Snapshot
@@ -38,26 +41,49 @@ class NodeWork:
     """`INSTALL` or `CLEAN`."""
 
 
-def decide(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
-    """Return the changes that advance each restore, at Unix time `now`.
+def advance(snapshot: Snapshot, now: float, rng: Random) -> list[Change]:
+    """Return the changes that expire uploads and stop tasks, at Unix time `now`.
 
-    This must run in the scheduler's loop, and after it. Otherwise, a task that was placed before
-    the commit could be assigned after all others have stopped.
+    This must run in the scheduler's loop. Otherwise, a task that was placed before the commit could
+    be assigned after all others have stopped.
     """
+
+    def next_step(state: Snapshot, restore: Restore) -> list[Change]:
+        if restore.phase is RestorePhase.STOPPING:
+            return _stop_next_stage(state, restore, now, rng)
+        if restore.phase is RestorePhase.STAGING and abs(now - restore.updated_at) >= LEASE_S:
+            return [AdvanceRestore(restore.id, RestoreStep.ABORT)]
+        return _skip_removed_nodes(state, restore)
+
+    return _until_settled(snapshot, next_step)
+
+
+def start_stages(snapshot: Snapshot, now: float, barrier: Barrier = no_barrier) -> list[Change]:
+    """Return the changes that release and assign each stage whose dependencies are up.
+
+    This must run after the scheduler, so that a task which is still pending fits no node.
+    """
+
+    def next_step(state: Snapshot, restore: Restore) -> list[Change]:
+        if restore.phase is not RestorePhase.STARTING:
+            return []
+        if abs(now - restore.updated_at) < START_TIMEOUT_S and starting_tasks(state, restore):
+            return []
+        start = AdvanceRestore(restore.id, RestoreStep.START, restore.started_stages + 1, now)
+        return [start, *assign.decide(apply(state, [start], state.index + 1), now, barrier)]
+
+    return _until_settled(snapshot, next_step)
+
+
+def _until_settled(
+    snapshot: Snapshot, next_step: Callable[[Snapshot, Restore], list[Change]]
+) -> list[Change]:
+    """Take the steps of each restore, until it has to wait."""
     changes: list[Change] = []
-    for restore in snapshot.restores.values():
-        if restore.phase is RestorePhase.STAGING:
-            if abs(now - restore.updated_at) >= LEASE_S:
-                changes.append(AdvanceRestore(restore.id, RestoreStep.ABORT))
-        elif restore.phase is RestorePhase.STOPPING:
-            changes += _stop_next_stage(snapshot, restore, now, rng)
-        elif restore.phase is RestorePhase.STARTING:
-            is_overdue = abs(now - restore.updated_at) >= START_TIMEOUT_S
-            if is_overdue or not starting_tasks(snapshot, restore):
-                count = restore.started_stages + 1
-                changes.append(AdvanceRestore(restore.id, RestoreStep.START, count, now))
-        else:
-            changes += _skip_removed_nodes(snapshot, restore)
+    for key in tuple(snapshot.restores):
+        while step := next_step(snapshot, snapshot.restores[key]):
+            changes += step
+            snapshot = apply(snapshot, step, snapshot.index + 1)  # nothing is committed yet
     return changes
 
 

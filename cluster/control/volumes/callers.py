@@ -3,7 +3,6 @@
 An application that finds its database empty may write to it, or show its setup page to the public.
 """
 
-from cluster.state.dependencies import depends_on_of
 from cluster.control.slots import is_live
 from cluster.control.volumes.hidden_data import replica_mounts
 from cluster.model.access import may_call
@@ -12,6 +11,7 @@ from cluster.model.ids import NodeId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.service import Service, ServiceMode
 from cluster.model.stack.purpose import Purpose
+from cluster.state.dependencies import depends_on_of
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import all_bindings, bindings_of
