@@ -36,7 +36,9 @@ from cluster.api.admin import (
     gossip,
     metrics,
     readiness,
+    restore_copies,
     shutdown,
+    stack_restores,
     users,
     volume_moves,
     volume_restores,
@@ -44,6 +46,7 @@ from cluster.api.admin import (
     volume_transfers,
 )
 from cluster.api.admin.metrics import REQUEST_STATS, RequestStats
+from cluster.api.admin.restore_driver import drive_restores
 from cluster.api.backend.interfaces import Backend
 from cluster.api.dashboard import routes as dashboard
 from cluster.api.dashboard.overview import Overview
@@ -136,7 +139,7 @@ ROUTE_MODULES = (
     containers, stats, execs, attach, container_create, container_changes, guests,
     container_networks, backups, users, addresses, archives, port_forward, challenges, tls_keys,
     volume_restores, shutdown, jobs, stack_trial, deployment_facts, releases, flows, unsupported,
-    node_proxy,
+    stack_restores, restore_copies, node_proxy,
 )  # fmt: skip
 """The modules that declare the routes of the complete API, in the order of matching."""
 _IMAGE_MODULES = (images, image_transfers)
@@ -248,6 +251,7 @@ async def serve(
             runner = await _run(app, stack)
             loops = [history.run, app[flows.ADDRESS_HISTORY].run, backend.volumes.delete_leftovers]
             api = _within_quota(runner, ConnectionQuota(connections_max, requests.count_refusal))
+            loops.append(partial(drive_restores, backend))
             if api_listen is not None and runner.server is not None:
                 quota = ConnectionQuota(connections_max, requests.count_refusal)
                 port = TcpPort(backend, runner.server, api_listen, api_names, quota)

@@ -133,6 +133,7 @@ _INTERNAL: Mapping[str, str] = {
     "/hivewire/challenges": "Verifies the identity of a host that is being added.",
     "/hivewire/probes/": "Runs the probes of a diagnosis in a task's network namespace.",
     "/hivewire/report": "Streams a node's statistics for the dashboard.",
+    "/hivewire/restored-copies/": "Unpacks and installs a directory of `stack restore` on a node.",
     "/hivewire/task-logs": "Transfers task logs from a node to a manager.",
     "/hivewire/ui/": "Serves the dashboard, its event streams and its actions.",
     "/hivewire/volume-exports/": "Reads a volume on the source node of a move.",

@@ -111,9 +111,7 @@ async def unpack(backend: LocalNode, request: web.Request) -> web.Response:
         directory = await storage.call(destination, restore_staging.create, *place, subdirectory)
         try:
             unpacked = await unpack_request(backend, request, directory)
-            if unpacked.is_file and not copy.is_host_path:
-                raise ConflictError(f"a single file cannot become the volume {copy.target}")
-            only_file = "file" if unpacked.is_file else ""
+            only_file = _only_file(copy, is_file=unpacked.is_file)
             await storage.call(destination, restore_staging.seal, *place, only_file, timeout_s=None)
         except BaseException:
             with suppress(OSError):  # the leader asks for it again
@@ -154,6 +152,13 @@ async def clean(backend: LocalNode, request: web.Request) -> web.Response:
     ):
         await _delete(backend, copy, destination)
     return json_response(None)
+
+
+def _only_file(copy: CopyRequest, *, is_file: bool) -> str:
+    """Return the name under which the export of a single file is unpacked, or "" for any other."""
+    if is_file and not copy.is_host_path:
+        raise ConflictError(f"a single file cannot become the volume {copy.target}")
+    return "file" if is_file else ""
 
 
 async def _delete(backend: LocalNode, copy: CopyRequest, destination: Path) -> None:

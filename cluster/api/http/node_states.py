@@ -59,7 +59,7 @@ CLUSTER = Rule(
         "/hivewire/users* /hivewire/backup* /hivewire/addresses* /hivewire/revocations "
         "/hivewire/stacks/trial /hivewire/raft-index "
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
-        "/hivewire/volume-restores /hivewire/volume-hostnames "
+        "/hivewire/volume-restores /hivewire/volume-hostnames /hivewire/stack-restores* "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
         "GET": "/hivewire/stacks/*/logs /hivewire/stacks/*/releases /hivewire/flows "
         "/hivewire/ui/flows",
@@ -130,7 +130,7 @@ CHANGE_NODE = Rule(
         "/containers/*/update /networks/*/connect /networks/*/disconnect /hivewire/attachments",
         "DELETE": "/containers/{id} /hivewire/attachments/{id}",
         "*": "/hivewire/volume-exports/* /hivewire/volume-staging/* /hivewire/volume-images "
-        "/hivewire/volume-snapshots/*",
+        "/hivewire/volume-snapshots/* /hivewire/restored-copies/*",
     },
     [_INACTIVE, _PENDING, *ActiveState],
 )

@@ -84,13 +84,13 @@ def _message(volume: str, service: Service, callers: list[Service]) -> str:
         else:
             stops.append(f"scale {spec.name}=0")
             starts.append(f"scale {spec.name}={spec.replicas}")
-    return "\n".join(
-        [
-            f"failed to release volume {volume}: it is the last copy of the data of "
-            f"{service.spec.name}, and {', '.join(it.spec.name for it in callers)} would find that "
-            "service empty. If you have an export, restore it instead. Otherwise, first run:",
-            *(f"    hivewire service {it}" for it in stops),
-            "  Then release the volume, load the data, and run:",
-            *(f"    hivewire service {it}" for it in starts),
-        ]
+    names = ", ".join(it.spec.name for it in callers)
+    stop, start = (
+        "".join(f"\n    hivewire service {it}" for it in part) for part in (stops, starts)
+    )
+    return (
+        f"failed to release volume {volume}: it is the last copy of the data of "
+        f"{service.spec.name}, and {names} would find that service empty. If you have an export, "
+        f"restore it instead. Otherwise, first run:{stop}\n"
+        f"  Then release the volume, load the data, and run:{start}"
     )
