@@ -43,15 +43,17 @@ class RestoredCopy:
     replaces: tuple[NodeId, ...] = ()
     """The nodes to which these replicas have been bound. They may be removed, or be `node`."""
     labels: dict[str, str] = field(default_factory=dict)
+    host_path: str = ""
+    """The path that it replaces: `volume` itself, the device of a volume with `o=bind`, or ""."""
     is_nested: bool = False
     """Whether it is inside another host path of the restore, which brings its files along."""
     resolved_path: str = ""
-    """For a host path, that path without symbolic links, as the user has seen it in the plan."""
+    """`host_path` without symbolic links, as the user has seen it in the plan."""
 
     @property
     def is_host_path(self) -> bool:
-        """Whether it is a path of the host, rather than a volume."""
-        return self.volume.startswith("/")
+        """Whether its files are at a path of the host, rather than among the node's volumes."""
+        return bool(self.host_path)
 
     @property
     def nodes(self) -> frozenset[NodeId]:

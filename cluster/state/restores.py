@@ -141,7 +141,7 @@ def _rebind(snapshot: Snapshot, restore: Restore) -> Snapshot:
         bindings = [_followed(it, moved) for it in volumes.get(name, {}).values()]
         bindings += (binding for copy in copies for binding in copy.bindings)
         volumes[name] = {it.owner: it for it in bindings}
-        if not copies[0].is_host_path:
+        if not name.startswith("/"):
             current = {it.node for it in copies}
             successors = {node: it.node for node, it in moved.items()}
             stale[name] = {
@@ -161,6 +161,6 @@ def _rebind(snapshot: Snapshot, restore: Restore) -> Snapshot:
 def _followed(binding: VolumeBinding, moved: Mapping[NodeId, RestoredCopy]) -> VolumeBinding:
     """Return a binding on the new node of its copy. Others' host paths are their own data."""
     copy = moved.get(binding.node)
-    if copy is None or copy.is_host_path or binding.is_released or not binding.slot:
+    if copy is None or binding.volume.startswith("/") or binding.is_released or not binding.slot:
         return binding
     return replace(binding, node=copy.node, node_name=copy.bindings[0].node_name, restored_since=())

@@ -22,6 +22,7 @@ from cluster.api.http.routes import RouteTable
 from cluster.control.bindings.host_paths import is_shared_directory, is_within
 from cluster.control.volumes.removal import VolumeRemoval
 from cluster.formats.volumes.driver import check_name
+from cluster.formats.volumes.tar_format import SINGLE_FILE
 from cluster.linux.free_space import check_space
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.label_names import STACK_LABEL
@@ -158,7 +159,7 @@ def _only_file(copy: CopyRequest, *, is_file: bool) -> str:
     """Return the name under which the export of a single file is unpacked, or "" for any other."""
     if is_file and not copy.is_host_path:
         raise ConflictError(f"a single file cannot become the volume {copy.target}")
-    return "file" if is_file else ""
+    return SINGLE_FILE if is_file else ""
 
 
 async def _delete(backend: LocalNode, copy: CopyRequest, destination: Path) -> None:

@@ -29,7 +29,7 @@ async def load_image(
     backend: StoreLocalAndRemote, image: str, chunks: AsyncIterator[bytes]
 ) -> None:
     """Load one of the archive's images on this manager, which the other nodes fetch it from."""
-    node = NodeApi(backend, find_node(backend.snapshot(), backend.membership().node))
+    node = NodeApi(backend, find_node(backend.snapshot(), backend.membership().node or ""))
     async with node.request("POST", "/images/load?quiet=1", chunks, "application/x-tar") as body:
         output = (await node.read_untrusted(body)).decode(errors="replace")
     if await find_local(backend, parse_reference(image).pinned) is None:

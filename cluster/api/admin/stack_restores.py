@@ -201,7 +201,8 @@ async def _survey(
         if not copy.is_host_path:  # the volumes of a node share one disk
             needed_bytes[copy.node] += size_bytes
             size_bytes = needed_bytes[copy.node]
-        path = CopyRequest("plan", copy.number, copy.volume, size_bytes=size_bytes).path("check")
+        target = copy.host_path or copy.volume
+        path = CopyRequest("plan", copy.number, target, size_bytes=size_bytes).path("check")
         node = NodeApi(backend, snapshot.nodes[copy.node])
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):

@@ -39,8 +39,15 @@ class Destination:
     bindings: tuple[VolumeBinding, ...]
     """The bindings of its replicas, with an empty node."""
     labels: dict[str, str]
+    host_path: str
+    """See `RestoredCopy.host_path`."""
     is_mounted: bool
     """Whether a deployed service mounts it, so that more than the archive vouches for its name."""
+
+    @property
+    def origin(self) -> str:
+        """Identifies the node from which it was exported."""
+        return self.exported.node_id or self.exported.node
 
 
 class Names:
@@ -73,13 +80,24 @@ class Names:
         if not names:
             raise refusal(exported, f"its name in {self._new} is unknown. Deploy the stack first")
         (volume,) = names
+        named = tuple(replace(it, volume=volume) for it in bindings)
+        path = volume
         if not volume.startswith("/"):
             check_name(volume)
-        elif normpath(volume) != volume or volume.startswith("//") or "{{" in volume:
-            raise refusal(exported, f"invalid host path {volume!r}")
-        named = tuple(replace(it, volume=volume) for it in bindings)
+            path = self._device(exported, deployed[0]) if deployed else exported.device
+        if path and not _is_plain_path(path):
+            raise refusal(exported, f"invalid host path {path!r}")
         labels = self._labels(exported, volume)
-        return Destination(number, exported, volume, named, labels, bool(deployed))
+        return Destination(number, exported, volume, named, labels, path, bool(deployed))
+
+    def _device(self, exported: ExportedVolume, binding: VolumeBinding) -> str:
+        """Return the host directory behind a volume that a deployed service mounts, or ""."""
+        for found in replica_mounts(self._services[binding.service], binding):
+            if found.volume == binding.volume and found.mount.driver_options:
+                if not found.host_path:
+                    raise refusal(exported, f"volume {found.volume} is not on its node's disk")
+                return found.host_path
+        return ""
 
     def _binding(self, exported: ExportedVolume, replica: ExportedReplica) -> VolumeBinding:
         binding = VolumeBinding(
@@ -89,7 +107,7 @@ class Names:
             NodeId(""),
             "",
             hostname=replica.hostname,
-            image=self._images.get(replica.service, "") if replica.slot else "",
+            image=(replica.image or self._images.get(replica.service, "")) if replica.slot else "",
             target=replica.anonymous_at,
             mounted_at=replica.mounted_at,
         )
@@ -111,8 +129,6 @@ class Names:
         written = [it for it in mounts if it.volume and not it.mount.is_read_only]
         same_name = [it for it in written if it.volume == binding.volume]
         for found in same_name or [it for it in written if it.target in paths]:
-            if found.mount.driver_options:
-                raise refusal(exported, f"volume {found.volume} has driver options")
             return replace(binding, volume=found.volume, target="", mounted_at=(found.target,))
         for owners in self._snapshot.volumes.values():
             own = owners.get(binding.owner)
@@ -157,6 +173,11 @@ def refusal(exported: ExportedVolume, cause: str) -> ConflictError:
     return ConflictError(
         f"cannot restore {exported.name}: {cause}. To leave it out, add --exclude {exported.name}"
     )
+
+
+def _is_plain_path(path: str) -> bool:
+    """Return whether a path is absolute and normalized, and has no template."""
+    return normpath(f"/{path.lstrip('/')}") == path and "{{" not in path
 
 
 def _relative_sources(words: str) -> Iterator[str]:

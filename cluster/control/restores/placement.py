@@ -85,7 +85,7 @@ class _Placer:
         """Return the sets of directories that must be on one node."""
         groups: list[tuple[set[object], _Group]] = []
         for one in self._destinations:
-            origin = one.exported.node
+            origin = one.origin
             keys: set[object] = {(it.service, it.slot or origin) for it in one.bindings}
             keys |= {(name, origin) for name in self._readers[one.number]}
             joined = [it for it in groups if not keys.isdisjoint(it[0])]
@@ -187,15 +187,15 @@ class _Placer:
         return False
 
     def _rank(self, group: _Group, node: Node) -> tuple[int, ...]:
-        services, origin = {it.service for it in _bindings(group)}, group[0].exported.node
+        services, origin = {it.service for it in _bindings(group)}, group[0].origin
         here = [it for it, at in self._placed if at == node.id]
         return (
             self._choice.earlier.get(group[0].number) != node.id,
             node.id not in self._homes(group),
             node.spec.availability is not Availability.ACTIVE,
             len({it.owner for it in _bindings(here) if it.service in services}),
-            all(it.exported.node != origin for it in here),
-            node_name(node) != origin,
+            all(it.origin != origin for it in here),
+            node_name(node) != group[0].exported.node,
             self._loads[node.id],
             node.index,
         )
@@ -219,7 +219,9 @@ class _Placer:
             replace(it, node=node.id, node_name=node_name(node)) for it in one.bindings
         )
         replaced = self._replaced[one.number]
-        return RestoredCopy(one.number, one.volume, node.id, bindings, replaced, one.labels)
+        return RestoredCopy(
+            one.number, one.volume, node.id, bindings, replaced, one.labels, one.host_path
+        )
 
 
 def _bindings(group: _Group) -> list[VolumeBinding]:

@@ -17,6 +17,7 @@ from cluster.control.restores.naming import Destination, Names, refusal
 from cluster.control.restores.placement import NodeChoice, place
 from cluster.control.restores.steps import users_of
 from cluster.control.slots import exited_replicas
+from cluster.control.volumes.hidden_data import replica_mounts
 from cluster.formats.images.reference import parse_reference
 from cluster.formats.releases.stop_order import stop_stages
 from cluster.formats.volumes.stack_archive import ExportedVolume, StackManifest
@@ -99,7 +100,7 @@ def plan_restore(
     return RestorePlan(
         copies,
         dict(_images(snapshot, copies, members, manifest)),
-        tuple(sorted({it.volume for it in unmounted})),
+        tuple(sorted({it.host_path for it in unmounted})),
         frozenset(it.number for it in destinations if it.is_mounted),
         tuple(map(tuple, stop_stages(members, depends_on_of(snapshot, stack)))),
         (
@@ -134,7 +135,7 @@ def _check_distinct(destinations: Sequence[Destination]) -> None:
     seen: set[tuple[str, str, object]] = set()
     for one in destinations:
         for binding in one.bindings:
-            key = (one.volume, binding.service, binding.slot or one.exported.node)
+            key = (one.volume, binding.service, binding.slot or one.origin)
             if key in seen:
                 raise refusal(one.exported, f"other data of the archive goes to {one.volume}")
             seen.add(key)
@@ -150,13 +151,13 @@ def _with_nesting(
         for outer in paths:
             if inner is outer or inner.node != outer.node:
                 continue
-            if is_within(inner.volume, outer.volume):
+            if is_within(inner.host_path, outer.host_path):
                 was_inner, was_outer = (manifest.volumes[it.number] for it in (inner, outer))
-                is_part = was_inner.node == was_outer.node and (
-                    f"{was_outer.name}/{relpath(inner.volume, outer.volume)}" == was_inner.name
-                )
-                if not is_part:
-                    raise refusal(was_inner, f"{inner.volume} is inside {outer.volume}")
+                below = relpath(inner.host_path, outer.host_path)
+                expected = f"{was_outer.device or was_outer.name}/{below}"
+                is_part = (was_inner.device or was_inner.name) == expected
+                if was_inner.node != was_outer.node or not is_part:
+                    raise refusal(was_inner, f"{inner.host_path} is inside {outer.host_path}")
                 nested.add(inner.number)
     return tuple(replace(it, is_nested=it.number in nested) for it in copies)
 
@@ -172,17 +173,17 @@ def _check_owner(
 
     Under its own name, a stack may replace what its deployed services mount.
     """
-    exported, volume = destination.exported, copy.volume
-    if copy.is_host_path and (is_system_path(volume) or is_shared_directory(volume)):
-        raise refusal(exported, f"{volume} is not the directory of one program")
+    exported, path = destination.exported, copy.host_path
+    if path and (is_system_path(path) or is_shared_directory(path)):
+        raise refusal(exported, f"{path} is not the directory of one program")
     if is_same_name and destination.is_mounted:
         return
 
     def overlaps(other: str) -> bool:
-        if not copy.is_host_path or not other.startswith("/"):
-            return other == volume
+        if not path or not other.startswith("/"):
+            return other == copy.volume
         is_view = is_shared_directory(other) or is_system_path(other)
-        return is_within(other, volume) or (is_within(volume, other) and not is_view)
+        return is_within(other, path) or (is_within(path, other) and not is_view)
 
     stacks = {it.spec.name: _stack(it) for it in snapshot.services.values()}
     own = {it.service for it in copy.bindings}
@@ -195,12 +196,13 @@ def _check_owner(
 
     users = {it.service for it in all_bindings(snapshot) if overlaps(it.volume)}
     for service in snapshot.services.values():
-        if any(overlaps(it.source) for it in service.spec.task.mounts):
+        mounts = replica_mounts(service, replace(copy.bindings[0], target=""))
+        if any(overlaps(it.volume) or overlaps(it.host_path) for it in mounts):
             users.add(service.spec.name)
     for user in sorted(filter(is_foreign, users)):
         raise refusal(
             exported,
-            f"{user} uses {volume}, and is not part of {stack}. Deploy {stack} with storage of "
+            f"{user} uses {path or copy.volume}, and is not part of {stack}. Deploy {stack} with storage of "
             "its own first",
         )
 

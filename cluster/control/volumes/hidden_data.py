@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from posixpath import normpath
 
+from cluster.control.bindings.host_paths import host_path
 from cluster.control.bindings.locations import follows_volumes
 from cluster.control.bindings.recording import unrecorded_bindings
 from cluster.control.constraints import meets
@@ -82,6 +83,8 @@ class ReplicaMount:
     target: str
     is_local: bool
     """Whether it keeps the replica on the node of its volume."""
+    host_path: str
+    """The source of a bind mount or of a volume with `o=bind`, or else ""."""
 
 
 def find_hidden_data(service: Service, snapshot: Snapshot) -> list[HiddenData]:
@@ -219,6 +222,7 @@ def replica_mounts(service: Service, binding: VolumeBinding) -> list[ReplicaMoun
             volume_name(task, mount),
             normpath(expand_path(task, mount.target)),
             mount in local,
+            host_path(task, mount),
         )
         for mount in mounts_of(task)
     ]

@@ -364,3 +364,13 @@ def test_release_of_the_last_copy_is_refused_while_callers_run(shop):
 def test_release_is_allowed_while_another_replica_has_a_copy(shop):
     run(shop, f"{DB} replicas=2", "remove a")
     check_callers(shop.snapshot, "shop_data", "a")
+
+
+def test_volume_with_a_device_counts_as_that_host_path(world):
+    commit(world, archive(volume("/srv/pg", "other_db.1")))
+    finish(world)
+    made = plan(world, archive(structs.replace(DATA, device="/srv/shop")), "test")
+    assert [(it.volume, it.host_path) for it in made.copies] == [("test_data", "/srv/shop")]
+    assert made.unmounted_paths == ("/srv/shop",)
+    with pytest.raises(ConflictError, match="other_db uses /srv/pg"):
+        plan(world, archive(structs.replace(DATA, device="/srv/pg")), "test")
