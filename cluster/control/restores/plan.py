@@ -202,8 +202,8 @@ def _check_owner(
     for user in sorted(filter(is_foreign, users)):
         raise refusal(
             exported,
-            f"{user} uses {path or copy.volume}, and is not part of {stack}. Deploy {stack} with storage of "
-            "its own first",
+            f"{user} uses {path or copy.volume}, and is not part of {stack}. Deploy {stack} "
+            "with storage of its own first",
         )
 
 
