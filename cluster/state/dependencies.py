@@ -10,7 +10,7 @@ from cluster.state.snapshot import Snapshot
 def depends_on_of(snapshot: Snapshot, stack: str) -> DependsOn:
     """Return the recorded dependencies of a stack. One that Docker's client deployed has none."""
     return recorded_depends_on(
-        JsonObject({"Spec": {"Labels": it.labels}})
-        for it in snapshot.files.values()
-        if it.labels.get(STACK_LABEL) == stack and RELEASE_LABEL in it.labels
+        JsonObject({"Spec": {"Labels": config.labels}})
+        for config in snapshot.files.values()
+        if config.labels.get(STACK_LABEL) == stack and RELEASE_LABEL in config.labels
     )

@@ -142,10 +142,10 @@ async def restore_stack(backend: StoreLocalAndRemote, request: web.Request) -> w
         raise _failure(request, error) from error
     logger.info("stack restore committed: stack=%s id=%s", restore.stack, restore.id)
     kept = [
-        {"Name": kept_name(it.resolved_path or it.volume, restore.suffix), "Node": node}
-        for it in restore.copies
-        if survey.targets[it.number].exists and not it.is_nested
-        if (node := it.bindings[0].node_name)
+        {"Name": kept_name(copy.resolved_path or copy.volume, restore.suffix), "Node": node}
+        for copy in restore.copies
+        if survey.targets[copy.number].exists and not copy.is_nested
+        if (node := copy.bindings[0].node_name)
     ]
     return json_response({"ID": restore.id, "Kept": kept})
 
@@ -236,8 +236,8 @@ def _conflicts(survey: _Survey) -> Iterator[tuple[RestoredCopy, str]]:
 def _new_restore(backend: StoreAndRemote, survey: _Survey) -> Restore:
     key, now = new_id(backend.rng), backend.now()
     copies = tuple(
-        replace(it, resolved_path=survey.targets[it.number].resolved_path)
-        for it in survey.plan.copies
+        replace(copy, resolved_path=survey.targets[copy.number].resolved_path)
+        for copy in survey.plan.copies
     )
     suffix = f"before-{datetime.fromtimestamp(now, UTC):%Y%m%d}-{key:.6}"
     return Restore(key, survey.options.stack, copies, survey.plan.stages, suffix, now)
@@ -275,9 +275,9 @@ def _sinks(backend: StoreLocalAndRemote, survey: _Survey, restore: Restore) -> d
             pass
 
     sinks: dict[Stream, Sink] = {
-        Stream("volumes", it.number): partial(unpack, it)
-        for it in restore.copies
-        if not it.is_nested
+        Stream("volumes", copy.number): partial(unpack, copy)
+        for copy in restore.copies
+        if not copy.is_nested
     }
     if not survey.options.keeps_images:
         for number, image in enumerate(survey.manifest.images):

@@ -56,7 +56,7 @@ def place(
     """
     placer = _Placer(snapshot, destinations, choice, now)
     copies = [
-        it for group in sorted(placer.groups(), key=placer.urgency) for it in placer.add(group)
+        copy for group in sorted(placer.groups(), key=placer.urgency) for copy in placer.add(group)
     ]
     return sorted(copies, key=lambda it: it.number)
 
@@ -126,9 +126,10 @@ class _Placer:
         # Whoever else is bound to the only copy of a volume has shared it, or has left it behind.
         has_others = is_only_copy and not one.volume.startswith("/")
         nodes = {
-            it.node
-            for it in bindings_of(self._snapshot, one.volume)
-            if it.slot and (it.owner in owners or (has_others and it.service not in services))
+            binding.node
+            for binding in bindings_of(self._snapshot, one.volume)
+            if binding.slot
+            and (binding.owner in owners or (has_others and binding.service not in services))
         }
         return tuple(sorted(nodes))
 
@@ -216,7 +217,7 @@ class _Placer:
 
     def _copy(self, one: Destination, node: Node) -> RestoredCopy:
         bindings = tuple(
-            replace(it, node=node.id, node_name=node_name(node)) for it in one.bindings
+            replace(binding, node=node.id, node_name=node_name(node)) for binding in one.bindings
         )
         replaced = self._replaced[one.number]
         return RestoredCopy(

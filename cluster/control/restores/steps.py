@@ -179,10 +179,10 @@ def describe_wait(snapshot: Snapshot, restore: Restore) -> str:
 
 def _describe_absent(snapshot: Snapshot, nodes: Container[NodeId | None]) -> str:
     return "".join(
-        f"; waiting for node {node_name(it)}. If it is lost, power off its host and run "
-        f"`hivewire node rm --force {it.id}`"
-        for it in snapshot.nodes.values()
-        if it.id in nodes and it.state is NodeState.DOWN
+        f"; waiting for node {node_name(node)}. If it is lost, power off its host and run "
+        f"`hivewire node rm --force {node.id}`"
+        for node in snapshot.nodes.values()
+        if node.id in nodes and node.state is NodeState.DOWN
     )
 
 
