@@ -18,6 +18,7 @@ READER = re.compile(
 )
 EXCEPTIONS = {
     # Archives are streamed, and have limits of their own.
+    "commands/stack_restore.py": "sys.stdin.buffer.read",
     "commands/volume.py": "sys.stdin.buffer.read open",
     "stack/images/image_source.py": "open",
     "stack/storage/changed_copies.py": "open",

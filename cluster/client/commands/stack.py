@@ -13,6 +13,7 @@ import click
 
 from cluster.client.commands.service import show_services
 from cluster.client.commands.stack_logs import logs
+from cluster.client.commands.stack_restore import restore
 from cluster.client.commands.tasks.task import show_tasks
 from cluster.client.completion import names_of
 from cluster.client.compose.interpolation import escaped
@@ -296,6 +297,7 @@ def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_tr
 
 
 stack.add_command(logs)
+stack.add_command(restore)
 
 
 @stack.command("rm")

@@ -68,6 +68,8 @@ class ExportedVolume(msgspec.Struct, frozen=True):
     """The name of the node that had it."""
     replicas: tuple[ExportedReplica, ...]
     node_id: _Text = ""
+    device: _Text = ""
+    """For a volume with the driver option `o=bind`, its host path."""
     size_bytes: _Count = 0
     """The approximate disk space that it needs."""
     labels: dict[_Text, _Text] = {}
