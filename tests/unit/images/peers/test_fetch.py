@@ -199,7 +199,7 @@ async def test_nodes_are_not_asked_if_the_registry_denies_access(
 async def test_manifests_come_from_nodes_and_layers_from_the_registry(
     image_store: ImageStore, registry: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(manifests, "SOURCE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(manifests, "HEDGE_S", 0.2)
     pulled = await image_store.ensure("busybox")
     node = Receiver(tmp_path, Neighbors(image_store, "silent", "endless", "corrupt", "honest"))
     node.store.registry = RegistryClient()
