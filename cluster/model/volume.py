@@ -33,6 +33,7 @@ No service can have this name, so it counts as a removed one, whose successors f
 """
 SUPERSEDED_BINDINGS = Since(4, "records of other writers of bound volumes")
 MOUNT_PATHS = Since(4, "records of the paths of bound volumes")
+LAST_EXPORTS = Since(4, "records of the last exports of volumes")
 CURRENT_COPIES = Since(3, "records of the current copies of volumes")
 LAST_IMAGES = Since(3, "records of the images that have used volumes")
 _NODE_PLACEHOLDERS = {"Node.ID": "{{.Node.ID}}"}
@@ -88,6 +89,8 @@ class VolumeBinding:
 
     They show whether a tmpfs takes the volume's place in a service that is created again.
     """
+    exported_at: Annotated[float, LAST_EXPORTS] = 0.0
+    """The Unix time of the moment in the volume's last complete export, or 0 if there is none."""
 
     @property
     def owner(self) -> str:
@@ -190,7 +193,7 @@ def local_mounts(task: Task | TaskSpec, settings: ServiceSettings) -> list[Mount
         return isinstance(task, Task) and volume_name(task, mount) in task.data.directories
 
     mounts = mounts_of(task) if isinstance(task, Task) else task.mounts
-    return [it for it in mounts if is_local(it) and not _is_per_task(it.source)]
+    return [it for it in mounts if is_local(it) and not is_per_task(it.source)]
 
 
 def is_node_bound(task: Task | TaskSpec, settings: ServiceSettings) -> bool:
@@ -268,7 +271,7 @@ def exclusive_sources(spec: TaskSpec, settings: ServiceSettings) -> set[str]:
     """Return the volumes and host paths that an at-most-one task writes to, or none for others."""
     mounts = spec.mounts if is_at_most_one(spec, settings) else ()
     written = (it for it in mounts if not it.is_read_only and not is_engine_socket(it))
-    return {it.source for it in written if not _is_per_task(it.source)}
+    return {it.source for it in written if not is_per_task(it.source)}
 
 
 def volume_name(task: Task, mount: Mount) -> str:
@@ -341,7 +344,8 @@ def _writes_to_server(mount: Mount) -> bool:
     return not (is_node_directory(options) or is_in_memory or is_read_only)
 
 
-def _is_per_task(source: str) -> bool:
+def is_per_task(source: str) -> bool:
+    """Return whether a mount's source gives each task a new volume or directory."""
     return not source or (is_template(source) and (".Task.ID" in source or ".Task.Name" in source))
 
 

@@ -5,6 +5,7 @@ A volume binding records which node stores a replica's local volume.
 
 from collections.abc import Iterator
 
+from cluster.model.ids import NodeId
 from cluster.model.labels import ServiceSettings
 from cluster.model.service import ServiceMode, ServiceSpec
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
@@ -32,6 +33,12 @@ def all_bindings(snapshot: Snapshot) -> Iterator[VolumeBinding]:
     """
     for volume in snapshot.volumes:
         yield from bindings_of(snapshot, volume)
+
+
+def last_exports(snapshot: Snapshot) -> dict[tuple[str, NodeId], float]:
+    """Return the Unix time of the last complete export of each bound volume on a node, or 0."""
+    bindings = sorted(all_bindings(snapshot), key=lambda it: it.exported_at)
+    return {(it.volume, it.node): it.exported_at for it in bindings}
 
 
 def service_settings(snapshot: Snapshot, task: Task) -> ServiceSettings:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from cluster.model.label_names import STACK_LABEL
 
-_OWNER_PREFIXES = ("com.docker.stack.", "com.docker.compose.")
+OWNER_PREFIXES = ("com.docker.stack.", "com.docker.compose.")
 
 
 def labels_after_use(
@@ -35,5 +35,5 @@ def labels_of_copy(exported: Mapping[str, str], replaced: Mapping[str, str]) -> 
         exported: The labels in the archive.
         replaced: The labels of the replaced volume. If there is none, the copy has no owner.
     """
-    kept = {key: value for key, value in exported.items() if not key.startswith(_OWNER_PREFIXES)}
-    return kept | {key: value for key, value in replaced.items() if key.startswith(_OWNER_PREFIXES)}
+    kept = {key: value for key, value in exported.items() if not key.startswith(OWNER_PREFIXES)}
+    return kept | {key: value for key, value in replaced.items() if key.startswith(OWNER_PREFIXES)}

@@ -181,6 +181,8 @@ class VolumeRow(Struct, frozen=True):
     """The service's name, or "" for a stale copy. The service may have been removed."""
     state: str
     """One of `bound`, `moving` and `stale copy`, or the node's state, such as `node down`."""
+    exported_at: float = 0.0
+    """The Unix time of its last complete export, or 0."""
 
 
 class Ingress(Struct, frozen=True):

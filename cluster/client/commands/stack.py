@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from cluster.client.commands.exports import export
 from cluster.client.commands.service import show_services
 from cluster.client.commands.stack_logs import logs
 from cluster.client.commands.stack_restore import restore
@@ -296,6 +297,7 @@ def tasks(*, name: str, filters: tuple[str, ...], style: str, quiet: bool, no_tr
     show_tasks(daemon, query, style, quiet=quiet, full=no_trunc)
 
 
+stack.add_command(export)
 stack.add_command(logs)
 stack.add_command(restore)
 

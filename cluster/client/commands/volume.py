@@ -4,7 +4,6 @@ A replica that uses a volume is bound to the node that stores the volume, and ru
 `ls`, `move`, `restore` and `release` commands show and change these bindings.
 """
 
-import json
 import os
 import sys
 from collections.abc import Iterable
@@ -12,6 +11,7 @@ from contextlib import closing
 
 import click
 
+from cluster.client.commands.exports import check_output, export_volume, max_pause_option
 from cluster.client.completion import names_of
 from cluster.client.connection.api import Client, segment
 from cluster.client.errors import CliError, DaemonUnreachableError, for_each
@@ -24,22 +24,27 @@ from cluster.client.terminal.output import (
     progress_display,
     show,
     show_objects,
+    time_fields,
 )
 from cluster.client.terminal.transfer import confirm_on_terminal, transfer_bar, with_progress
 from cluster.client.terminal.values import filters as parse_filters
 from cluster.client.terminal.values import key_values
 from cluster.formats.engine_api.json_object import JsonObject, decode
 from cluster.formats.volumes.record import EXTENT_BYTES_MAX
-from cluster.formats.volumes.tar_format import ArchiveReader, VolumeChangedError
 from cluster.model.syntax.text import printable
 from cluster.model.syntax.units import human_size
 
 _HEADERS = {"Driver": "DRIVER", "Name": "VOLUME NAME"}
-_CLUSTER_HEADERS = {**_HEADERS, "Node": "NODE", "Owner": "OWNER", "Status": "STATUS"}
+_CLUSTER_HEADERS = {
+    **_HEADERS,
+    "Node": "NODE",
+    "Owner": "OWNER",
+    "Status": "STATUS",
+    "Exported": "LAST EXPORT",
+}
 BINDINGS_PATH = "/hivewire/volume-bindings"
 RECOVERY_PATH = "/hivewire/backup/recovery"
 _STALE_PATH = "/hivewire/stale-volumes"
-_HOSTNAMES_PATH = "/hivewire/volume-hostnames"
 _RESTORES_PATH = "/hivewire/volume-restores"
 _MOVE_WAS_CUT = (
     "lost the connection to the manager during the volume move: run `hivewire volume ls` to "
@@ -72,7 +77,7 @@ def list_volumes(
     """List volumes.
 
     On a manager, lists the volumes of all nodes, each with its node and the service or replica that
-    owns it. On a worker, lists only the worker's own volumes.
+    owns it, and the age of its last export. On a worker, lists only the worker's own volumes.
     """
     del no_trunc  # names are never truncated
     daemon = client()
@@ -115,8 +120,13 @@ def _cluster_rows(
         row["Binding"] = "lost" if state == "removed" else "bound"
         if binding.flag("Moving"):
             row["Status"] += ", moving"
+        if exported_at := max(row.get("ExportedAt", ""), binding.text("ExportedAt")):
+            row |= time_fields("Exported", exported_at)
+        row.setdefault("Exported", "never")
     for (_, node_id), row in rows.items():
         row["NodeID"] = node_id
+        row.setdefault("Exported", "")
+        row.setdefault("ExportedAt", "")
     return sorted(rows.values(), key=lambda row: (row["Name"], row["Node"]))
 
 
@@ -219,64 +229,23 @@ def show_move(events: Iterable[JsonObject], draw: DrawBars | None) -> None:
 @volume.command()
 @click.argument("name", metavar="VOLUME", shell_complete=names_of("volume"), help="Volume name.")
 @_source_option
+@max_pause_option
 @click.option(
     "--live",
     "is_live",
     is_flag=True,
-    help="Accept changes during the export. The copy of a database may then be unusable.",
+    help="Pause no task, and accept changes during the export. A database may then be unusable.",
 )
-def export(*, name: str, source: str, is_live: bool) -> None:
-    """Write a volume of any node to standard output, as a tar archive.
+def export(*, name: str, source: str, max_pause_ns: int, is_live: bool) -> None:
+    """Write a volume of any node to standard output, as a tar archive of one moment.
 
-    Tasks keep running. The archive shows one moment, so the command fails if a file changes,
-    appears or vanishes meanwhile. To export a database, scale its service to 0 first.
+    The tasks that write to the volume keep running, except for a brief pause at the end. For
+    several volumes at the same moment, use `hivewire stack export`.
     """
-    if sys.stdout.isatty():
-        raise CliError("refusing to write an archive to a terminal: redirect it with >FILE")
+    check_output()
     daemon = client()
     node = source or _only_holder(daemon, name)
-    path = f"/hivewire/nodes/{segment(node)}/hivewire/volume-exports/{segment(name)}"
-    users = daemon.get(f"{path}/users")
-    hostnames = daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
-    query = {"hostnames": json.dumps(hostnames), "live": str(is_live)}
-    try:
-        with daemon.stream(f"{path}/archive", query) as response:
-            reader = ArchiveReader(response, sys.stdout.buffer.write)
-            _check_hostnames(reader, hostnames)
-            chunks = (data for _, extents in reader.members_untrusted() for _, data in extents)
-            for _ in with_progress(chunks, f"Exporting {name}", reader.size_bytes):
-                pass
-        if not is_live and not reader.is_checked:
-            _check_unused(daemon, path, users, reader)
-        sys.stdout.buffer.flush()
-    except VolumeChangedError as error:
-        raise CliError(
-            f"failed to export volume {name}: {error}\nThe file is unusable. Scale the services "
-            "that write to the volume to 0 first or, if its files are independent, add --live."
-        ) from error
-    except (ValueError, OSError, DaemonUnreachableError) as error:
-        raise CliError(f"failed to export volume {name}: {error}\nThe file is unusable.") from error
-    echo(f"Exported {name} ({human_size(reader.tell())}).", err=True)
-
-
-# COMPAT(0.6): its nodes do not check for changes, so any task that had the volume counts as one.
-def _check_unused(daemon: Client, path: str, before: JsonObject, reader: ArchiveReader) -> None:
-    """Spoil the complete archive and raise, unless no task has run with the volume meanwhile."""
-    is_unused = False
-    try:
-        started = {*daemon.get(f"{path}/users").texts("All")} - {*before.texts("All")}
-        is_unused = not started and not before.texts("Active")
-    finally:
-        if not is_unused:
-            reader.spoil_copy()
-    if not is_unused:
-        raise VolumeChangedError("")
-
-
-def _check_hostnames(reader: ArchiveReader, expected: dict[str, object]) -> None:
-    """Raise ValueError if the node has chosen hostnames, which a restore would give to replicas."""
-    if reader.hostnames != expected:
-        raise ValueError("the node has changed the hostnames in the archive")
+    export_volume(daemon, name, node, max_pause_ns=max_pause_ns, is_live=is_live)
 
 
 @volume.command()

@@ -149,6 +149,8 @@ def bindings_for(snapshot: Snapshot, task: Task, node: Node) -> list[VolumeBindi
         binding = replace(binding, mounted_at=_paths_of(snapshot, task, volume))
         recorded = recorded_binding(snapshot, binding) or binding
         binding = replace(binding, hostname=recorded.hostname, image=recorded.image)
+        if recorded.node == node.id and not recorded.is_released:
+            binding = replace(binding, exported_at=recorded.exported_at)
         bindings.append(replace(binding, mounted_at=recorded.mounted_at))
     return bindings
 

@@ -178,7 +178,7 @@ DASHBOARD = _tree(
         "kind severity subject remedy node services reason origins caused_by", cause=HEADLINE
     )),
     stacks=MapOf(_tree("release commit note")),
-    volumes=MapOf(_tree("name node service state")),
+    volumes=MapOf(_tree("name node service state exported_at")),
     events=MapOf(_tree("at lane subject", text=HEADLINE)),
     replicas=MapOf(_tree("health last_line", "usage")),
 )  # fmt: skip
@@ -211,7 +211,7 @@ _ROUTES = {
     "/hivewire/addresses /hivewire/addresses/{address}": _ADDRESS,
     "/hivewire/address-states": MapOf(_tree("state interface", detail=ERROR)),
     "/hivewire/volume-bindings /hivewire/stale-volumes":
-        _tree("Name Owner Slot NodeID Node NodeState Moving"),
+        _tree("Name Owner Slot NodeID Node NodeState Moving ExportedAt"),
     "/hivewire/gossip/members /hivewire/gossip/tables /hivewire/gossip/tables/{scope}": _GOSSIP,
     "/hivewire/flows /hivewire/ui/flows": _tree(
         "Warnings", Flows=_tree("Port Verdict Connections LastUsedAt", "Source Destination"),

@@ -13,12 +13,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from cluster.api.admin.snapshot_client import SnapshotCopy
 from cluster.api.http.access import READ_ONLY
 from cluster.client.commands.backup import warn_of_other_copies
 from cluster.client.connection.api import Client
-from cluster.linux.confinement import helper_command
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
+from cluster.model.protocol_level import LEVEL, Since
 from cluster.model.volume import VolumeBinding
 from cluster.state.changes import BeginMove, Change, DeleteNode, PutVolumeBinding
 from cluster.state.kept_hostnames import hostnames_of_copy
@@ -138,7 +139,7 @@ async def test_export_of_a_changing_volume_fails_unless_live(shell: Shell, tmp_p
     assert "such as '/log'" in failed.stderr
     assert "--live" in failed.stderr
     refusal = await volume(shell, "restore data --node w1 -f", failed.stdout_bytes, code=1)
-    assert "changed during the export" in refusal.stderr
+    assert "invalid volume archive" in refusal.stderr
     await assert_unchanged(shell, tmp_path)
     await volume(shell, "restore data --node w1 -f", live.stdout_bytes)
 
@@ -147,7 +148,7 @@ async def test_export_of_a_changing_volume_fails_unless_live(shell: Shell, tmp_p
 async def test_export_from_a_node_without_the_check_fails_if_the_volume_is_in_use(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.admin.volume_transfers.query_flag", Mock(return_value=True))
+    monkeypatch.setattr("cluster.api.admin.exports.LAST_EXPORTS", Since(LEVEL + 1, ""))
     await volume(shell, "export data")
     await shell.backend.volumes.attach("task", [VolumeRequest("/data", "data")])
     failed = await volume(shell, "export data", code=1)
@@ -156,18 +157,23 @@ async def test_export_from_a_node_without_the_check_fails_if_the_volume_is_in_us
     await volume(shell, "export --live data")
 
 
+def forge_archive(monkeypatch: pytest.MonkeyPatch, archive: bytes) -> None:
+    """Make the only pass of a live export return `archive`."""
+
+    async def chunks(*parts: bytes):
+        for part in parts:
+            yield part
+
+    monkeypatch.setattr(SnapshotCopy, "next_pass", lambda _: chunks(archive))
+    monkeypatch.setattr(SnapshotCopy, "finish", lambda _: chunks())
+
+
 @pytest.mark.parametrize("length", [2560, 4100, 4608], ids=["directory", "data", "file"])
 async def test_export_fails_visibly_if_the_node_stops_between_members(
-    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, length: int
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, length: int
 ) -> None:
-    (tmp_path / "stream").write_bytes(SMALL[:length])
-
-    def command(module: str, verb: str, *arguments: str) -> tuple[str, ...]:
-        forged = ("cat", str(tmp_path / "stream"))
-        return forged if verb == "export" else helper_command(module, verb, *arguments)
-
-    monkeypatch.setattr("cluster.api.admin.volume_transfers.helper_command", command)
-    result = await volume(shell, "export data", code=1)
+    forge_archive(monkeypatch, SMALL[:length])
+    result = await volume(shell, "export --live data", code=1)
     assert "truncated" in result.stderr
     tar = await asyncio.to_thread(
         subprocess.run, ["tar", "-t"], input=result.stdout_bytes, capture_output=True
@@ -180,7 +186,7 @@ BAD = {
     "no checksum": (SMALL[:4608], "truncated"),
     "last byte": (SMALL[:-1], "truncated"),
     "hostile and large": (archive_of(member("data/../a", content=bytes(2**23))), "unexpected path"),
-    "labels": (archive_of(manifest=MANIFEST.replace(b'"b"', b"[]")), "invalid response"),
+    "labels": (archive_of(manifest=MANIFEST.replace(b'"b"', b"[]")), "invalid volume archive"),
     "full disk": (archive_of(manifest=MANIFEST.replace(b"1}", b"1e18}")), "no space left"),
 }
 
@@ -272,7 +278,7 @@ async def test_command_needs_redirection_and_confirmation(
 
 
 def test_read_only_users_can_neither_export_nor_restore() -> None:
-    assert not [it for it in READ_ONLY if "volume-exports" in it or "volume-restores" in it]
+    assert not [it for it in READ_ONLY if re.search("exports|restores|pauses|snapshots", it)]
 
 
 async def test_export_names_the_removed_node_of_a_volume(shell: Shell) -> None:
@@ -304,6 +310,22 @@ async def test_hostname_travels_with_the_export(shell: Shell) -> None:
 async def test_export_fails_if_the_node_forges_a_hostname(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    forged = Mock(return_value={"db.1": "1" * 12})
-    monkeypatch.setattr("cluster.api.admin.volume_transfers.read_hostnames_untrusted", forged)
-    assert "changed the hostnames" in (await volume(shell, "export data", code=1)).stderr
+    forged = MANIFEST.replace(b'"name"', b'"hostnames": {"db.1": "111111111111"}, "name"')
+    forge_archive(monkeypatch, archive_of(manifest=forged))
+    assert "changed the hostnames" in (await volume(shell, "export --live data", code=1)).stderr
+
+
+async def test_only_a_complete_export_of_one_moment_is_recorded(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def last_export() -> str:
+        return (await shell.run("volume", "ls", "--format={{.Exported}}")).strip()
+
+    await volume(shell, "export --live data")
+    with monkeypatch.context() as patch:
+        forge_archive(patch, SMALL[:-1])
+        patch.setattr(SnapshotCopy, "is_caught_up", True)
+        await volume(shell, "export data", code=1)
+    assert await last_export() == "never"
+    await volume(shell, "export data")
+    assert (await last_export()).endswith(" ago")

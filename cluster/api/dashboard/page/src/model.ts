@@ -85,6 +85,7 @@ export interface Volume {
   node: string;
   service: string;
   state: string;
+  exported_at: number;
 }
 export interface Ingress {
   serves_ipv6: boolean;

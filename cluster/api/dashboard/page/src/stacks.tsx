@@ -1,7 +1,7 @@
 // The services grouped by stack, and the volumes that their replicas are bound to.
 import { known } from "./format";
 import type { Level, Service } from "./model";
-import { Badge, Panel, RowName, Table, toneOf } from "./parts";
+import { Ago, Badge, Panel, RowName, Table, toneOf } from "./parts";
 import { percentile } from "./responses";
 import { byName, cluster, compare, hasResponses, nodes, rate, services, source } from "./store";
 
@@ -119,8 +119,8 @@ export function Volumes({ of }: { of?: string }) {
       title="Volumes"
       hint="A replica runs only on the node that has its volume. “hivewire volume ls” also lists the volumes that no replica is bound to."
     >
-      <Table label="Volumes" head={["Name", "Node", "Service", "State"]}>
-        {volumes.sort(byName).map(({ id, name, node, service, state }) => (
+      <Table label="Volumes" head={["Name", "Node", "Service", "State", "Last export"]}>
+        {volumes.sort(byName).map(({ id, name, node, service, state, exported_at }) => (
           <tr key={id}>
             <RowName>{name}</RowName>
             <td>{node}</td>
@@ -130,6 +130,7 @@ export function Volumes({ of }: { of?: string }) {
             <td>
               <Badge level={LEVELS[state] ?? "critical"}>{state}</Badge>
             </td>
+            <td>{service && !exported_at ? "never" : <Ago at={exported_at} />}</td>
           </tr>
         ))}
       </Table>
