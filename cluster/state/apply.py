@@ -252,6 +252,8 @@ class SnapshotDraft:
                 self._volumes = {**self._volumes, binding.volume: owners}
             case c.ReleaseVolume():
                 self._release_volume(change)
+            case c.RecordExport():
+                self._record_export(change)
             case c.BeginMove() | c.AdvanceMove():
                 self._take_volumes(apply_move(self.snapshot(), change))
             case c.BeginRestore() | c.AdvanceRestore():
@@ -313,6 +315,16 @@ class SnapshotDraft:
         }
         others = _without(self._volumes, change.volume)
         self._volumes = {**others, change.volume: owners} if owners else others
+
+    def _record_export(self, change: c.RecordExport) -> None:
+        owners = self._volumes.get(change.volume, {})
+        recorded = {
+            owner: replace(binding, exported_at=max(binding.exported_at, change.exported_at))
+            for owner, binding in owners.items()
+            if binding.node == change.node and not binding.is_released
+        }
+        if recorded:
+            self._volumes = {**self._volumes, change.volume: owners | recorded}
 
     def _put_cluster(self, change: c.PutCluster) -> None:
         old, cluster = self._cluster, change.cluster

@@ -39,7 +39,7 @@ from cluster.model.service import (
 from cluster.model.standalone import ContainerRestart
 from cluster.model.task import KEPT_HOSTNAMES, Attachment, Task, TaskState, TaskStatus
 from cluster.model.task_data import FOUND_DATA, TaskData
-from cluster.model.volume import VolumeBinding, VolumeMove
+from cluster.model.volume import LAST_EXPORTS, VolumeBinding, VolumeMove
 
 PREMISES = Since(2, "checks of delayed changes")
 SERIAL_REQUESTS = Since(3, "the ordering of concurrent requests")
@@ -409,6 +409,16 @@ class ReleaseVolume:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordExport:
+    """Set `exported_at` in the bindings of a volume to a node, unless they have a later time."""
+
+    since = LAST_EXPORTS
+    volume: str
+    node: NodeId
+    exported_at: float
+
+
+@dataclass(frozen=True, slots=True)
 class BeginMove:
     """Start moving volumes to another node.
 
@@ -611,6 +621,7 @@ Change = (
     | ExpectUser | ExpectVolume | ExpectSpecs | SetTurn
     | SetOutage | SetTaskData
     | BeginRestore | AdvanceRestore
+    | RecordExport
 )  # fmt: skip
 
 CHANGES: tuple[type[Change], ...] = (
@@ -625,5 +636,6 @@ CHANGES: tuple[type[Change], ...] = (
     ExpectUser, ExpectVolume, ExpectSpecs, SetTurn,
     SetOutage, SetTaskData,
     BeginRestore, AdvanceRestore,
+    RecordExport,
 )  # fmt: skip
 """All change types. The position of a type is its tag on the wire, so only append to this tuple."""

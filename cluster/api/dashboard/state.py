@@ -72,7 +72,7 @@ from cluster.state.https import acme_certificates
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
-from cluster.state.volumes import all_bindings
+from cluster.state.volumes import all_bindings, last_exports
 from dataplane.port_ranges import format_range
 
 type _Networks = Mapping[NetworkId, Network]
@@ -154,6 +154,7 @@ def volume_rows(snapshot: Snapshot) -> dict[str, VolumeRow]:
         for node in nodes
         if node in snapshot.nodes
     ]
+    exports = last_exports(snapshot)
     for binding in all_bindings(snapshot):
         node = snapshot.nodes.get(binding.node)
         if node is None:
@@ -165,7 +166,8 @@ def volume_rows(snapshot: Snapshot) -> dict[str, VolumeRow]:
         else:
             state = "bound"
         name = node_name(node) if node else binding.node_name
-        rows.append(VolumeRow(binding.volume, name, binding.service, state))
+        exported_at = exports[binding.volume, binding.node]
+        rows.append(VolumeRow(binding.volume, name, binding.service, state, exported_at))
     return {f"{row.name} {row.node} {row.service}": row for row in rows}
 
 

@@ -57,7 +57,7 @@ CLUSTER = Rule(
         "*": "/services* /tasks* /nodes* /secrets* /configs* /swarm /swarm/update /swarm/unlockkey "
         "/hivewire/services/* /hivewire/nodes/* /hivewire/secrets/* /hivewire/configs/* "
         "/hivewire/users* /hivewire/backup* /hivewire/addresses* /hivewire/revocations "
-        "/hivewire/stacks/trial /hivewire/raft-index "
+        "/hivewire/stacks/trial /hivewire/raft-index /hivewire/exports/* "
         "/hivewire/volume-bindings /hivewire/volume-moves /hivewire/stale-volumes "
         "/hivewire/volume-restores /hivewire/volume-hostnames /hivewire/stack-restores* "
         "/hivewire/tls-keys/* /hivewire/diagnose /hivewire/ui/actions /networks/create",
@@ -130,7 +130,7 @@ CHANGE_NODE = Rule(
         "/containers/*/update /networks/*/connect /networks/*/disconnect /hivewire/attachments",
         "DELETE": "/containers/{id} /hivewire/attachments/{id}",
         "*": "/hivewire/volume-exports/* /hivewire/volume-staging/* /hivewire/volume-images "
-        "/hivewire/volume-snapshots/* /hivewire/restored-copies/*",
+        "/hivewire/volume-snapshots/* /hivewire/restored-copies/* /hivewire/task-pauses/*",
     },
     [_INACTIVE, _PENDING, *ActiveState],
 )

@@ -19,6 +19,7 @@ from cluster.control.replacement import down_node
 from cluster.control.slots import is_live
 from cluster.control.volumes.callers import check_callers
 from cluster.formats.engine_api.fields import Json
+from cluster.formats.engine_api.values import timestamp
 from cluster.formats.volumes.tar_format import HOSTNAMES_MAX
 from cluster.model.errors import FailedPreconditionError, NotFoundError
 from cluster.model.ids import NodeId
@@ -180,6 +181,7 @@ def _view(snapshot: Snapshot, binding: VolumeBinding) -> Json:
         "Owner": binding.owner,
         "Slot": binding.slot,
         "Image": binding.image,
+        "ExportedAt": timestamp(binding.exported_at) if binding.exported_at else "",
         "NodeID": binding.node,
         "Node": binding.node_name if node is None else node_name(node),
         "Moving": binding.node in locked_nodes(snapshot, binding.volume),

@@ -10,11 +10,12 @@ from cluster.dispatch.listener import PortStats
 from cluster.dispatch.sessions.server import ServerStats
 from cluster.model.labels import Balance
 from cluster.model.network import MTU_OPTION, Network
-from cluster.model.node import Condition, NodeState, current_conditions
+from cluster.model.node import Condition, NodeState, current_conditions, node_name
 from cluster.model.service import PublishMode, each_port
 from cluster.model.task import TaskState
 from cluster.state.local_images import copies_wanted, images_in_use, live_copies
 from cluster.state.snapshot import Snapshot
+from cluster.state.volumes import last_exports
 from dataplane.plan import Protocol
 
 NETWORKS_MAX = 200
@@ -34,6 +35,12 @@ def _conditions(state: Snapshot) -> dict[str, float]:
 def _tasks(state: Snapshot) -> dict[str, float]:
     found = Counter(task.status.state for task in state.tasks.values())
     return {task_state.name.lower(): found[task_state] for task_state in TaskState}
+
+
+def _last_exports(state: Snapshot) -> dict[tuple[str, str], float]:
+    names = {key: node_name(node) for key, node in state.nodes.items()}
+    oldest_last = sorted(last_exports(state).items(), key=lambda it: -it[1])  # names may repeat
+    return {(volume, names.get(node, node)): at for (volume, node), at in oldest_last}
 
 
 RAFT = metrics_of(
@@ -130,6 +137,13 @@ CLUSTER: tuple[Metric[Snapshot], ...] = (
             if service.spec.is_scheduled
         },
         ("service",),
+    ),
+    Metric(
+        MetricKind.GAUGE,
+        "hivewire_cluster_volume_last_export_timestamp_seconds",
+        "Unix time of the last complete export of each bound volume, or 0 if there is none.",
+        _last_exports,
+        ("volume", "node"),
     ),
 )
 

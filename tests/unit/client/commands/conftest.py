@@ -43,6 +43,7 @@ async def target(
 
     monkeypatch.setattr(manager, "connect_node", connect)
     monkeypatch.setattr(worker, "request_removal", manager.request_removal)
+    monkeypatch.setattr(worker, "agent", lambda: worker)
     (own,) = manager.snapshot().nodes
     await shell.run(*CREATE_SERVICE, "--name=db", "--replicas=0", "nginx")
     await manager.commit(
