@@ -20,6 +20,7 @@ NAMES = (
     "pull",
     "image_load",
     "image_transfer",
+    "transfers",
     "idle",
     "cli",
     "deploy",

@@ -144,7 +144,7 @@ roomy="--log-driver json-file --log-opt max-size=400m"
 job="--mode replicated-job -l hivewire.schedule=manual"
 $create --name source $roomy -l com.docker.stack.namespace=shop --mount src=rows,dst=/rows \\
     alpine sh -c 'cat /in/data; exec nc -ll -p 9000 -e cat /in/data'
-$create --name sink --replicas 0 alpine
+$create --name sink --replicas 0 -l hivewire.shared-paths=$PWD/up alpine
 $create --name roomy $job $roomy alpine cat /in/data
 $create --name finished $job $roomy alpine cat /in/data
 $create --name rotated $job alpine cat /in/data
