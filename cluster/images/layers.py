@@ -32,6 +32,8 @@ from cluster.linux.mount_table import mount_of, read_mounts
 UNPACK_TIMEOUT_S = 3600.0
 _NO_OVERLAY = ("fuse", "nfs", "cifs", "smb", "9p", "virtiofs")
 """Prefixes of the file system types that usually cannot hold an overlayfs upper directory."""
+_HELPER_ENVIRONMENT = {"MALLOC_TOP_PAD_": str(8 * 1024**2)}
+"""Keeps malloc from returning each chunk's pages to the kernel, and faulting them in again."""
 _SIZE = r"([0-9]{1,15})"
 
 
@@ -211,7 +213,7 @@ async def _run_helper(source: Path, arguments: Sequence[str], locks: Sequence[in
     command = helper_command("cluster.images.unpack", *arguments)
     async with entered(open_binary, source) as blob:
         process = await asyncio.create_subprocess_exec(
-            *command, stdin=blob, pass_fds=locks, env={},
+            *command, stdin=blob, pass_fds=locks, env=_HELPER_ENVIRONMENT,
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:

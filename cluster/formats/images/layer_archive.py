@@ -67,7 +67,21 @@ class LayerArchive(io.RawIOBase):
         self._read_bytes += len(content)
         if self._read_bytes > self._limit_bytes:
             raise ValueError(f"invalid layer: the {self._part} is too large")
-        return content or self._padding.read(size)
+        if len(content) < size:
+            content += self._padding.read(size - len(content))
+        return content
+
+    def tell(self) -> int:
+        """Return the number of bytes that `read` has returned."""
+        return self._read_bytes + self._padding.tell()
+
+    def seek(self, offset: int, _whence: int = io.SEEK_SET, /) -> int:
+        """Skip forward to an absolute offset, or to the end. The skipped data is hashed too."""
+        if offset < self.tell():
+            raise ValueError("invalid layer: its members overlap")
+        while self.tell() < offset and self.read(min(offset - self.tell(), _CHUNK_BYTES)):
+            pass
+        return self.tell()
 
     def members(self) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes] | None]]:
         """Yield each member, with its content if it is a regular file, then verify the archive.
@@ -77,7 +91,8 @@ class LayerArchive(io.RawIOBase):
                 match.
         """
         self._allow(HEADER_BYTES_MAX, "header")
-        with tarfile.open(fileobj=self, mode="r|", tarinfo=StrictHeader) as archive:
+        # The stream mode, r|, would copy all data twice more, in pieces of 10 KiB.
+        with tarfile.open(fileobj=self, mode="r:", tarinfo=StrictHeader) as archive:
             while (member := archive.next()) is not None:
                 vars(archive)["members"].clear()  # tarfile would keep every header in memory
                 if not 0 <= member.size <= LAYER_BYTES_MAX:
