@@ -65,6 +65,7 @@ FORWARD_PRIORITY = -5
 SNAT_PORTS = range(32768, 61000)
 """Linux's default ephemeral ports. hivewire never assigns one of them as a published port."""
 
+_WITH_RANGES = ("ingress_targets", "restricted_targets", "needed_ports", "port_owners")
 _TO_CLUSTER_PORT = f"{FROM_SANDBOX} meta l4proto . th dport @cluster_ports"
 _HAS_MSS = "tcp flags & (syn | rst) == syn"
 _CLAMP_MSS = (
@@ -92,25 +93,26 @@ type _Target = tuple[Address, Protocol, int]
 
 def sets(family: Family) -> dict[str, tuple[str, str]]:
     """Return the nftables sets that the packet filter uses: name -> (keyword, type declaration)."""
-    targets = ("set", f"type {family.address_type} . inet_proto . inet_service{nft.RANGES}")
-    return {
+    targets = ("set", f"type {family.address_type} . inet_proto . inet_service")
+    found = {
         "ingress_targets": targets,
-        "proxy_targets": ("set", f"type {family.address_type} . inet_proto . inet_service"),
+        "proxy_targets": targets,
         "tls_marks": ("set", "type mark"),
         "excluded_marks": ("set", nft.bounded("type mark", NODE_INDEX_MAX)),
         "tls_addresses": ("set", f"type {family.address_type}"),
         "link_local_clients": ("set", f"type {family.address_type}"),
-        "restricted_targets": ("set", f"type {family.address_type} . inet_service{nft.RANGES}"),
+        "restricted_targets": ("set", f"type {family.address_type} . inet_service"),
         "node_addresses": ("set", f"type {family.address_type}"),
         "cluster_ports": ("set", "type inet_proto . inet_service"),
         "gossip_endpoints": ("set", f"type {family.address_type} . inet_service"),
-        "needed_ports": ("set", f"type inet_proto . inet_service{nft.RANGES}"),
+        "needed_ports": ("set", "type inet_proto . inet_service"),
         "port_owners": targets,
         "hidden_clients": (
             "set",
             f"type {family.address_type} . {family.address_type}; flags interval",
         ),
     }
+    return found | {it + nft.RANGES: ("set", found[it][1] + nft.INTERVAL) for it in _WITH_RANGES}
 
 
 def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
@@ -139,7 +141,7 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
         if backend.node_index == rules.base.index
     ]
     restricted += ((address, port) for address, _, port in rules.proxy_targets)
-    return {
+    found = {
         "ingress_targets": nft.target_elements(targets(rules.ingress_targets)),
         "proxy_targets": frozenset(
             f"{a} . {kind} . {n}" for a, kind, n in targets(rules.proxy_targets)
@@ -166,6 +168,9 @@ def elements(rules: IngressRules, family: Family) -> dict[str, frozenset[str]]:
             owner for owner in rules.port_owners if owner[0].version == family.version
         ),
     }
+    for name in _WITH_RANGES:
+        found |= nft.split_ranges(name, found[name])
+    return found
 
 
 def own_subnet(base: Base, family: Family) -> Prefix:
@@ -333,12 +338,9 @@ def _target(family: Family) -> str:
     return f"{family.ip} daddr . meta l4proto . th dport"
 
 
-def _ranged(family: Family) -> str:
-    return f"{family.ip} daddr . {nft.L4_PROTOCOL} . th dport"
-
-
 def _forward(base: Base, family: Family) -> list[str]:
-    to_backend = f"{_target(family)} @proxy_targets {_ranged(family)} != @ingress_targets"
+    unpublished = nft.with_ranges(f"{_target(family)} != @ingress_targets", "ingress_targets")
+    to_backend = " ".join((f"{_target(family)} @proxy_targets", *unpublished))
     from_excluded = f"ct mark {IS_MARKED} iifname {TUNNEL} ct mark @excluded_marks"
     to_node = f"{family.ip} daddr @node_addresses"
     to_gossip = f"meta l4proto {{ tcp, udp }} {family.ip} daddr . th dport @gossip_endpoints"
@@ -360,7 +362,10 @@ def _forward(base: Base, family: Family) -> list[str]:
         f"{_TO_CLUSTER_PORT} {to_node} goto refuse",
         f"{FROM_SANDBOX} {to_gossip} goto refuse",
         # A server's next packet must not revive a connection that a new restriction has ended.
-        f"tcp flags & syn == 0 {family.ip} saddr . tcp sport @restricted_targets goto refuse",
+        *nft.with_ranges(
+            f"tcp flags & syn == 0 {family.ip} saddr . tcp sport @restricted_targets goto refuse",
+            "restricted_targets",
+        ),
         f"{FROM_SANDBOX} {TO_OUTSIDE} accept",
     ]
 
@@ -371,7 +376,9 @@ def _from_tunnel(base: Base, family: Family) -> list[str]:
     return [
         f"{family.ip} saddr {own_subnet(base, family)} drop",
         f"ct mark @tls_marks {_target(family)} @proxy_targets accept",
-        f"ct mark {IS_MARKED} {_ranged(family)} @ingress_targets accept",
+        *nft.with_ranges(
+            f"ct mark {IS_MARKED} {_target(family)} @ingress_targets accept", "ingress_targets"
+        ),
         "drop",
     ]
 
@@ -399,7 +406,7 @@ def _quoted(interface: str) -> str:
 def _input_new(base: Base, family: Family) -> list[str]:
     subnet = own_subnet(base, family)
     pool = family.pooled_subnet(base.pool)
-    unserved = f"{nft.L4_PROTOCOL} . th dport @rejected fib daddr type local"
+    unserved = "meta l4proto . th dport @rejected fib daddr type local"
     return [
         f"iifname {TUNNEL} {family.icmp} type echo-request accept",  # path MTU probes
         # The HTTPS proxy recognizes the nodes that terminate TLS by their addresses.
@@ -411,6 +418,8 @@ def _input_new(base: Base, family: Family) -> list[str]:
         f'ct state invalid {FROM_OUTSIDE} iifname != "lo" {family.ip} saddr {pool} drop',
         _refuse_link_local(family),
         f"{_TO_CLUSTER_PORT} goto refuse",
-        f"{unserved} add @{nft.REFUSED} {{ meta l4proto . th dport counter }}",
-        f"{unserved} goto refuse",
+        *nft.with_ranges(
+            f"{unserved} add @{nft.REFUSED} {{ meta l4proto . th dport counter }}", "rejected"
+        ),
+        *nft.with_ranges(f"{unserved} goto refuse", "rejected"),
     ]

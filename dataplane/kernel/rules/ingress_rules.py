@@ -101,7 +101,7 @@ _ZONE = 0x4000
 """Base of the conntrack zone IDs. The entry node's index is added to it."""
 _VNI = "@th,96,24"
 """Expression for the VNI, which follows the 8-byte UDP header and 4 bytes of flags (RFC 7348)."""
-_BALANCE = f"fib daddr type local {nft.L4_PROTOCOL} . th dport vmap @ports"
+_BALANCE = "fib daddr type local meta l4proto . th dport vmap @ports"
 _SETTINGS = attrgetter(
     *(it.name for it in fields(PublishedPort) if it.name not in ("port", "backends"))
 )
@@ -292,7 +292,9 @@ def _target(
 
 
 def _balancer(family: Family) -> nft.Balancer:
-    return nft.Balancer(family.table, "ports", "inet_proto . inet_service", "rejected", nft.RANGES)
+    return nft.Balancer(
+        family.table, "ports", "inet_proto . inet_service", "rejected", has_ranges=True
+    )
 
 
 def full(rendered: Rendered, rotation: int, *, is_new: bool = False) -> str:
@@ -509,7 +511,7 @@ def _by_source(rules: IngressRules, family: Family) -> list[str]:
 def _balance(family: Family) -> list[str]:
     # Loopback and link-local IPv6 addresses cannot be routed, so the proxy serves those clients.
     unroutable = [f"ip6 {side} {{ ::1, fe80::/10 }} return" for side in ("saddr", "daddr")]
-    return [*(unroutable if family.is_ipv6 else ()), _BALANCE]
+    return [*(unroutable if family.is_ipv6 else ()), *nft.with_ranges(_BALANCE, "ports")]
 
 
 def _from_proxy(base: Base, kernel: KernelFeatures) -> list[str]:

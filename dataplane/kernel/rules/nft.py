@@ -29,7 +29,7 @@ closing brace.
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from functools import cached_property
 from itertools import batched
@@ -65,10 +65,12 @@ DYNAMIC = "flags dynamic,timeout; gc-interval 10m"
 The kernel scans such a set once a second, even if nothing in it can expire, and accepts another
 interval only with the flag `timeout`. Elements still expire only if they are given a timeout.
 """
-RANGES = "; flags interval"
-"""Appended to the declaration of a set whose elements come from `port_elements`."""
-L4_PROTOCOL = "ct protocol"
-"""The protocol in a lookup in a set with `RANGES`, where nft 1.0.6 miscompiles `meta l4proto`."""
+RANGES = "_ranges"
+"""The suffix of the interval set that holds the ranges of a set of ports.
+
+Single ports stay in a hash set, because each deletion from an interval set scans all its elements.
+"""
+INTERVAL = "; flags interval"
 _SYN_SENT_S = 2
 """Conntrack timeout for an unanswered SYN. Clients retransmit after 1 s and after another 2 s (RFC
 6298), so the second retransmission is load-balanced again.
@@ -153,8 +155,12 @@ class Balancer:
     key_type: str
     rejected: str
     """Name of the nftables set of VIPs or ports that have no backends and reject connections."""
-    flags: str = ""
-    """Appended to the declarations of `map` and `rejected`."""
+    has_ranges: bool = False
+    """Whether `map` and `rejected` each have a companion for `RANGES`."""
+
+    def ranges(self) -> Balancer:
+        """Return the names for the targets that are ranges."""
+        return replace(self, map=self.map + RANGES, rejected=self.rejected + RANGES)
 
 
 class Step(Enum):
@@ -239,6 +245,29 @@ def port_elements(ports: Iterable[tuple[object, int]]) -> frozenset[str]:
     return frozenset(f"{run[0][0]} . {format_range(run[0][1], len(run))}" for run in found)
 
 
+def _is_range(element: str) -> bool:
+    return "-" in element
+
+
+def split_ranges(name: str, elements: frozenset[str]) -> dict[str, frozenset[str]]:
+    """Divide the result of `port_elements` between a set and its companion for `RANGES`."""
+    ranges = frozenset(filter(_is_range, elements))
+    return {name: elements - ranges, name + RANGES: ranges}
+
+
+def in_ranges(rule: str, name: str) -> str:
+    """Return a rule or match with its lookup in the set `name` replaced by one in `RANGES`."""
+    before, _, after = rule.partition(f"@{name}")
+    # nft 1.0.6 miscompiles `meta l4proto` in the key of an interval set.
+    key = before.replace("meta l4proto . ", "ct protocol . ")
+    return f"{key}@{name}{RANGES}{after}"
+
+
+def with_ranges(rule: str, name: str) -> tuple[str, str]:
+    """Return a rule that looks up the set `name`, and the same rule for its `RANGES`."""
+    return rule, in_ranges(rule, name)
+
+
 def target_elements(targets: Iterable[tuple[Address, str, int]]) -> frozenset[str]:
     """Like `port_elements`, for triples of an address, a protocol and a port."""
     found = runs(targets, lambda it: (it[:2], it[2]))
@@ -301,16 +330,22 @@ def balancer_blocks(balancer: Balancer, targets: Sequence[Target], rotation: int
         targets: The VIPs or published ports to load-balance.
         rotation: Offset of the backend at which each round robin starts.
     """
-    served = [target for target in targets if target.backends]
-    rejected = [target.key for target in targets if not target.backends]
-    verdicts = [f"{target.key} : goto {target.chain}" for target in served]
-    blocks = set_block(balancer.rejected, f"type {balancer.key_type}{balancer.flags}", rejected)
+    groups = [(balancer, "", [it for it in targets if not _is_range(it.key)])]
+    if balancer.has_ranges:
+        groups.append((balancer.ranges(), INTERVAL, [it for it in targets if _is_range(it.key)]))
+    blocks: list[str] = []
+    for names, flags, group in groups:
+        rejected = [target.key for target in group if not target.backends]
+        blocks.extend(set_block(names.rejected, f"type {balancer.key_type}{flags}", rejected))
     for name in (BALANCED, REFUSED):
         blocks.extend(set_block(name, f"type {balancer.key_type}; {DYNAMIC}", ()))
-    for target in served:
-        blocks.extend(chain_block(target.chain, target.rules(rotation)))
-    kind = f"type {balancer.key_type} : verdict{balancer.flags}"
-    blocks.extend(set_block(balancer.map, kind, verdicts, "map"))
+    for target in targets:
+        if target.backends:
+            blocks.extend(chain_block(target.chain, target.rules(rotation)))
+    for names, flags, group in groups:
+        verdicts = [f"{target.key} : goto {target.chain}" for target in group if target.backends]
+        kind = f"type {balancer.key_type} : verdict{flags}"
+        blocks.extend(set_block(names.map, kind, verdicts, "map"))
     return blocks
 
 
@@ -398,7 +433,7 @@ def _commands(
     balancer: Balancer, change: Iterable[tuple[Step, Target]], rotation: int
 ) -> Iterator[str]:
     for step, target in change:
-        yield step.value.format(balancer, target)
+        yield step.value.format(balancer.ranges() if _is_range(target.key) else balancer, target)
         if step is Step.FILL:
             yield from (
                 f"add rule {balancer.table} {target.chain} {rule}"

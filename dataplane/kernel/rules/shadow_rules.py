@@ -35,7 +35,7 @@ _DISPLACED_MAX = 3000
 """Limit on the recorded flows of each family. Further flows from needed ports are only dropped."""
 _DISPLACED_S = 120
 """How long a flow is recorded. It exceeds the usual retry intervals, such as NTP's 64 s."""
-_SOURCE = f"{nft.L4_PROTOCOL} . th sport"
+_SOURCE = "meta l4proto . th sport"
 _PORT_TYPE = "inet_proto . inet_service"
 
 Elements = Mapping[str, frozenset[str]]
@@ -56,6 +56,8 @@ def elements(
         found[f"owners_{family.ip}"] = nft.target_elements(
             owner for owner in owners if owner[0].version == family.version
         )
+    for name, ports in list(found.items()):
+        found |= nft.split_ranges(name, ports)
     return found
 
 
@@ -66,7 +68,7 @@ def full(contents: Elements, spare: range) -> str:
     """Return nftables commands that create or replace the table, given the `spare_ports`."""
     body: list[str] = []
     for name in ("needed_ports", "shared_ports"):
-        body += nft.set_block(name, f"type {_PORT_TYPE}{nft.RANGES}", sorted(contents[name]))
+        body += _port_sets(name, f"type {_PORT_TYPE}", contents)
     retry: list[str] = []
     owners: list[str] = []
     record: list[str] = []
@@ -74,21 +76,20 @@ def full(contents: Elements, spare: range) -> str:
         ip = family.ip
         address = family.address_type
         name = f"owners_{ip}"
-        kind = f"type {address} . {_PORT_TYPE}{nft.RANGES}"
-        body += nft.set_block(name, kind, sorted(contents[name]))
+        body += _port_sets(name, f"type {address} . {_PORT_TYPE}", contents)
         flows = f"type {address} . {_PORT_TYPE} . {address} . inet_service"
         limits = nft.expiring(_DISPLACED_S, _DISPLACED_MAX)
         body += nft.set_block(f"displaced_{ip}", f"{flows}; {limits}", ())
         retry.append(f"{_flow(family)} @displaced_{ip} goto displace")
-        owners.append(f"ct original {ip} saddr . {_SOURCE} @{name} accept")
+        owners += nft.with_ranges(f"ct original {ip} saddr . {_SOURCE} @{name} accept", name)
         record.append(f"update @displaced_{ip} {{ {_flow(family)} }}")
     check = [
         DROP_MISROUTED,  # a base chain of its own would cost every packet
         "ct state != new accept",
         "iif 0 accept",  # the host's own sockets have their ports anyway
         *owners,
-        f"{FROM_OUTSIDE} {_SOURCE} @shared_ports accept",
-        f"ct status snat {_SOURCE} @needed_ports goto discard",
+        *nft.with_ranges(f"{FROM_OUTSIDE} {_SOURCE} @shared_ports accept", "shared_ports"),
+        *nft.with_ranges(f"ct status snat {_SOURCE} @needed_ports goto discard", "needed_ports"),
     ]
     body += nft.chain_block("displace", into_range("masquerade to ", spare))
     body += nft.chain_block("discard", [*record, "drop"])
@@ -97,6 +98,12 @@ def full(contents: Elements, spare: range) -> str:
     # All source NAT happens at priority 100, also that of iptables-legacy.
     body += nft.chain_block("translated", check, "type filter hook postrouting priority 101")
     return nft.replace_table(SHADOW_TABLE, body)
+
+
+def _port_sets(name: str, kind: str, contents: Elements) -> list[str]:
+    ranges = name + nft.RANGES
+    singles = nft.set_block(name, kind, sorted(contents[name]))
+    return singles + nft.set_block(ranges, kind + nft.INTERVAL, sorted(contents[ranges]))
 
 
 def spare_port_changes(spare: range) -> list[str]:
@@ -116,4 +123,4 @@ def changes(before: Elements, after: Elements) -> Iterator[list[str]]:
 def _flow(family: Family) -> str:
     """Return the key of a flow, which source NAT does not change as long as it keeps the port."""
     original = f"ct original {family.ip}"
-    return f"{original} saddr . meta l4proto . th sport . {original} daddr . th dport"
+    return f"{original} saddr . {_SOURCE} . {original} daddr . th dport"

@@ -21,7 +21,7 @@ from dataplane.port_ranges import runs
 from dataplane.state import Base
 
 _SPARE_PORTS_MIN = 512
-_SOURCE = f"{nft.L4_PROTOCOL} . th sport"
+_SOURCE = "meta l4proto . th sport"
 
 
 def chains(base: Base, family: Family, spare: range) -> dict[str, list[str]]:
@@ -31,7 +31,11 @@ def chains(base: Base, family: Family, spare: range) -> dict[str, list[str]]:
     """
     is_owner = f"ct original {family.ip} saddr . {_SOURCE} @port_owners"
     # Without an explicit port, the kernel would resolve a collision with any other port.
-    kept = [f"meta l4proto {it} {is_owner} masquerade to :{it} sport" for it in Protocol]
+    kept = [
+        f"meta l4proto {protocol} {match} masquerade to :{protocol} sport"
+        for protocol in Protocol
+        for match in nft.with_ranges(is_owner, "port_owners")
+    ]
     gateway = family.pooled(gateway_address(base.index, base.pool))
     inside = f"[{gateway}]" if family.is_ipv6 else gateway
     host = inside if family.is_ipv6 else base.ipv4_source
@@ -66,5 +70,5 @@ def into_range(statement: str, spare: range) -> list[str]:
     """
     translate = f"{statement}:{SNAT_PORTS[0]}-{SNAT_PORTS[-1]}"
     displace = f"{statement}:{spare[0]}-{spare[-1]} fully-random"
-    variants = (f"{_SOURCE} @needed_ports {displace}", translate)
+    variants = (*nft.with_ranges(f"{_SOURCE} @needed_ports {displace}", "needed_ports"), translate)
     return [f"meta l4proto {protocol} {rule}" for protocol in Protocol for rule in variants]

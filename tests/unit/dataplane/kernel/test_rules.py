@@ -488,7 +488,7 @@ def test_old_range_is_removed_before_its_parts_are_added() -> None:
         return render(replace(NODE, ports=tuple(ports)))
 
     (text,) = ingress_rules.delta(rendered(range(100, 1000)), rendered(range(100, 200)), 0)
-    assert text.index("delete element ip hivewire ports { tcp . 100-999 ") < text.index(
-        "add element ip hivewire ports { tcp . 100-199 "
+    assert text.index("delete element ip hivewire ports_ranges { tcp . 100-999 ") < text.index(
+        "add element ip hivewire ports_ranges { tcp . 100-199 "
     )
     assert text.count("add chain ip hivewire port_") == 1
