@@ -3,6 +3,7 @@
 import json
 import sqlite3
 import subprocess
+import sys
 from contextlib import closing
 
 import pytest
@@ -11,8 +12,10 @@ from click.testing import CliRunner
 from cluster.cli.root import main
 from cluster.formats.volumes.stack_archive import ExportFailedError, StackDecoder
 from cluster.volumes.catalog import data_directory
+from deploy.demo.registry.packing import archive as archive_of
 from tests.e2e.lab import wait_until
 from tests.e2e.node_control import hivewire
+from tests.support.image_archives import docker_entries, text_layer
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.shared_cluster]
@@ -123,3 +126,26 @@ def test_export_fails_with_the_cause_and_thaws_if_the_pause_reaches_its_limit(sh
 
 def test_volume_export_pauses_its_writer(shop):
     assert "Paused 1 task for" in run(shop, "volume export shop_db").stderr
+
+
+def test_concurrent_exports_both_succeed(shop):
+    host = f"unix://{shop.socket(shop.node('m1'))}"
+    command = [sys.executable, "-m", "cluster.cli.main", "-H", host, "stack", "export", "shop"]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as other:
+        while other.poll() is None:
+            run(shop, "stack export shop")
+    assert other.returncode == 0
+
+
+def test_export_includes_a_loaded_image_with_its_digest(layout):
+    image = archive_of(docker_entries(([], [text_layer("loaded")])))
+    run(layout, "image load --tag loaded", image)
+    label = "--label com.docker.stack.namespace=app"
+    run(layout, f"service create -d --replicas 0 --name app_web {label} loaded true")
+    archive = run(layout, "stack export app").stdout_bytes
+    decoder = StackDecoder()
+    decoder.feed_untrusted(archive)
+    (reference,) = decoder.finish().images
+    saved = subprocess.check_output(["tar", "-xO", "images/0"], input=archive)
+    index = subprocess.check_output(["tar", "-xO", "index.json"], input=saved)
+    assert reference.endswith("@" + json.loads(index)["manifests"][0]["digest"])

@@ -22,6 +22,7 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
+from cluster.control.volumes.exports import is_system_source
 from cluster.formats.volumes.driver import BoundDirectory, backing
 from cluster.formats.volumes.export_stream import PAUSE_S_MAX
 from cluster.model.container import MountKind
@@ -30,7 +31,7 @@ from cluster.model.ids import TaskId
 from cluster.model.syntax.text import loggable
 from cluster.model.task import Task, is_standalone, task_name
 from cluster.model.templates import expand, is_template, values_of
-from cluster.model.volume import is_system_path, mounts_of
+from cluster.model.volume import mounts_of
 from cluster.runtime.base import PauseError
 
 PAUSE_PATH = "/hivewire/task-pauses"
@@ -168,7 +169,7 @@ class _Writers:
         read_only = {PurePosixPath(expanded(it.target)) for it in mounts if it.is_read_only}
         sources = {expanded(it.source) for it in mounts if it.source and not it.is_read_only}
         sources |= {it[0] for path, it in volumes.items() if PurePosixPath(path) not in read_only}
-        return {it for it in sources if not is_system_path(it)}
+        return {it for it in sources if not is_system_source(it)}
 
     async def _place(self, source: str) -> PurePosixPath:
         """Return a host path without symlinks, or the name of a volume that is no host path."""

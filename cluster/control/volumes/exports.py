@@ -108,6 +108,11 @@ def path_on_node(name: str, node: Node) -> str:
     return expand(name, {"Node.ID": node.id, "Node.Hostname": hostname, "Node.Platform": platform})
 
 
+def is_system_source(source: str) -> bool:
+    """Return whether a mount's source is a socket, a device or system information of the host."""
+    return source.startswith("/") and is_system_path(source)
+
+
 def running_tasks(snapshot: Snapshot, stack: str) -> dict[NodeId, list[TaskId]]:
     """Return the tasks of a stack that may be running, by node."""
     found = defaultdict[NodeId, list[TaskId]](list)
@@ -140,7 +145,7 @@ def _data_mounts(service: Service) -> Iterator[Mount]:
         options = dict(mount.driver_options)
         is_read_only = mount.is_read_only or "ro" in options.get("o", "").split(",")
         is_in_memory = mount.kind is MountKind.TMPFS or options.get("type", "").lower() == "tmpfs"
-        is_system = is_engine_socket(mount) or is_system_path(mount.source)
+        is_system = is_engine_socket(mount) or is_system_source(mount.source)
         if not (is_read_only or is_in_memory or is_system or is_per_task(mount.source)):
             yield mount
 
@@ -149,7 +154,7 @@ def _bindings(snapshot: Snapshot, services: Mapping[str, Service]) -> Iterator[V
     """Yield the bindings of the services, and those that they inherit once they first run."""
     existing = {it.spec.name for it in snapshot.services.values()}
     heirs = {it.source: name for name, found in services.items() for it in _data_mounts(found)}
-    bindings = [it for it in all_bindings(snapshot) if not is_system_path(it.volume)]
+    bindings = [it for it in all_bindings(snapshot) if not is_system_source(it.volume)]
     own = {it.volume for it in bindings if it.service in services}
     for binding in bindings:
         if binding.service in services:

@@ -1,9 +1,11 @@
 """The container format of `stack export`."""
 
+import gzip
 import io
 import random
 import subprocess
 import tarfile
+from pathlib import Path
 
 import pytest
 from msgspec import structs
@@ -96,6 +98,12 @@ def test_decoder_rejects_any_damage(seed):
         for damaged in (flipped, archive[:at], archive[:at] + archive[at + 1 :], archive + b"\0"):
             with pytest.raises(ValueError, match="invalid stack archive"):
                 decode(damaged, rng)
+
+
+def test_recorded_archive_of_format_1_is_read():
+    recorded = Path(__file__).parents[3] / "data/stack-archive-1.tar.gz"
+    streams = {IMAGE: b"image", DB: b"first second", FILES: b"files"}
+    assert decode(gzip.decompress(recorded.read_bytes()), random.Random(0)) == (MANIFEST, streams)
 
 
 def test_decoder_rejects_missing_stream():
