@@ -87,12 +87,8 @@ async def export_stack(backend: StoreAndRemote, request: web.Request) -> web.Str
     limit_s = _pause_limit_s(request)
     snapshot = await fresh_snapshot(backend)
     plan = plan_export(snapshot, stack, exclusions)
-    sources = [
-        _source(
-            snapshot, snapshot.nodes[NodeId(it.node_id)], it.name, label_prefixes=OWNER_PREFIXES
-        )
-        for it in plan.volumes
-    ]
+    holders = [(snapshot.nodes[NodeId(it.node_id)], it.name) for it in plan.volumes]
+    sources = [_source(snapshot, *it, label_prefixes=OWNER_PREFIXES) for it in holders]
 
     async def run(session: _Session) -> Summary:
         copies = await session.open(sources)

@@ -53,9 +53,9 @@ class ExportPlan:
         """Each copy with its replicas and their images. An export fails if these change."""
         images = {it.name: it.image for it in self.services}
         return {
-            (volume.name, volume.node_id, it.service, it.slot, it.image or images[it.service])
-            for volume in self.volumes
-            for it in volume.replicas
+            (copy.name, copy.node_id, user.service, user.slot, user.image or images[user.service])
+            for copy in self.volumes
+            for user in copy.replicas
         }
 
 
@@ -230,12 +230,7 @@ def _volume(
     snapshot: Snapshot, services: Mapping[str, Service], bindings: list[VolumeBinding]
 ) -> ExportedVolume:
     node = snapshot.nodes[bindings[0].node]
-    replicas = {
-        (it.service, it.slot): ExportedReplica(
-            it.service, it.slot, it.mounted_at, it.target, it.hostname, it.image
-        )
-        for it in bindings
-    }
+    replicas = {(it.service, it.slot): _replica(it) for it in bindings}
     ordered = tuple(replicas[key] for key in sorted(replicas))
     mounts = [
         mount
@@ -246,3 +241,14 @@ def _volume(
     device = next(filter(None, (dict(it.driver_options).get("device") for it in mounts)), "")
     name = path_on_node(bindings[0].volume, node)
     return ExportedVolume(name, node_name(node), ordered, node.id, device)
+
+
+def _replica(binding: VolumeBinding) -> ExportedReplica:
+    return ExportedReplica(
+        binding.service,
+        binding.slot,
+        binding.mounted_at,
+        binding.target,
+        binding.hostname,
+        binding.image,
+    )

@@ -131,6 +131,8 @@ class _Pause:
                 await self._start_stand_in()
             finally:
                 os.close(opened)
+        except ConnectionRefusedError as error:
+            raise self._error(_CAUSES[freezer.EXITED]) from error
         except OSError as error:
             raise self._error(f"cannot be paused: {error.strerror}") from error
 
@@ -143,7 +145,7 @@ class _Pause:
         command = helper_command(freezer.__name__, str(shim))
         try:
             self._stand_in = await asyncio.create_subprocess_exec(
-                *command, stdin=theirs, pass_fds=[shim], env={}, start_new_session=True
+                *command, stdin=theirs.fileno(), pass_fds=[shim], env={}, start_new_session=True
             )
         finally:
             theirs.close()
