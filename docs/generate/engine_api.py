@@ -131,10 +131,12 @@ _PARTIAL: Mapping[str, str] = {
 _INTERNAL: Mapping[str, str] = {
     "/hivewire/access-log": "Transfers an access log from a node to a manager.",
     "/hivewire/challenges": "Verifies the identity of a host that is being added.",
+    "/hivewire/exports/": "Streams `stack export` and `volume export`, and records their time.",
     "/hivewire/probes/": "Runs the probes of a diagnosis in a task's network namespace.",
     "/hivewire/report": "Streams a node's statistics for the dashboard.",
     "/hivewire/restored-copies/": "Unpacks and installs a directory of `stack restore` on a node.",
     "/hivewire/task-logs": "Transfers task logs from a node to a manager.",
+    "/hivewire/task-pauses/": "Pauses the tasks of a node that write to the data of an export.",
     "/hivewire/ui/": "Serves the dashboard, its event streams and its actions.",
     "/hivewire/volume-exports/": "Reads a volume on the source node of a move.",
     "/hivewire/volume-images": "Prepares a service's image on the target node of a move.",

@@ -19,7 +19,8 @@ READER = re.compile(
 EXCEPTIONS = {
     # Archives are streamed, and have limits of their own.
     "commands/stack_restore.py": "sys.stdin.buffer.read",
-    "commands/volume.py": "sys.stdin.buffer.read open",
+    "commands/volume.py": "sys.stdin.buffer.read",
+    "terminal/transfer.py": "open",  # /dev/tty, for a confirmation
     "stack/images/image_source.py": "open",
     "stack/storage/changed_copies.py": "open",
     # The files of a relative mount are not decoded, and their size is checked first.

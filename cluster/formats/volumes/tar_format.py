@@ -66,10 +66,6 @@ _TYPES = {kind: flag for flag, kind in _KINDS.items()}
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 
 
-class VolumeChangedError(ValueError):
-    """A volume has changed during its export."""
-
-
 class _Header(BoundedHeader):
     size_bytes_max = HEADER_BYTES_MAX
 
@@ -226,7 +222,6 @@ class ArchiveReader:
             first = cast("tarfile.TarInfo", self._archive.next())
             manifest = json.loads(self._content(first).decode())
             self.name: object = manifest.get("name")
-            self.is_checked = manifest.get("is_checked") is True
             self.is_file = manifest.get("is_file") is True
             self.labels: object = manifest["labels"]
             self.size_bytes = int(manifest["size_bytes"])
