@@ -66,7 +66,8 @@ class _Survey:
     def fingerprint(self) -> str:
         """A digest of everything to which the user agrees."""
         places = [(it.number, it.volume, it.node) for it in self.plan.copies]
-        agreed = (self.manifest, self.options.stack, places, self.plan.images, self.targets)
+        targets = list(self.targets.values())
+        agreed = (self.manifest, self.options.stack, places, self.plan.images, targets)
         return sha256(msgspec.json.encode(agreed, order="sorted")).hexdigest()
 
 
