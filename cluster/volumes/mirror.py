@@ -35,8 +35,10 @@ from cluster.volumes.source_tree import (
     read_record,
 )
 
-BLOCK_BYTES = 64 * 1024
-"""The unit in which changes are found and sent. A file of at most one block is sent whole."""
+BLOCK_BYTES = 16 * 1024
+"""The unit in which changes are found and sent."""
+SMALL_BYTES_MAX = 64 * 1024
+"""A file of up to this size is sent whole when it changes, which plain tar can apply."""
 TICK_NS_MAX = 2 * 10**9
 """The coarsest resolution of timestamps. Two changes within one tick may have the same ctime."""
 _OPEN = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -228,7 +230,7 @@ class Mirror:
         if self._is_current(known, entry.status):
             return True
         can_settle = known.ctime_ns < self._settled_ns  # that takes a full reading
-        is_small = known.size_bytes <= BLOCK_BYTES and stat.S_ISREG(entry.status.st_mode)
+        is_small = known.size_bytes <= SMALL_BYTES_MAX and stat.S_ISREG(entry.status.st_mode)
         if can_settle or not (is_small and known.is_aged and known.has_stamp(entry.status)):
             return False
         try:
@@ -250,7 +252,8 @@ class Mirror:
             return
         if self._pass == 1:  # it may be the only pass, so it must have no patches
             known = None
-        if known and file is not None and min(known.size_bytes, record.size_bytes) > BLOCK_BYTES:
+        is_large = known and min(known.size_bytes, record.size_bytes) > SMALL_BYTES_MAX
+        if known and is_large and file is not None:
             yield from self._link(parent, record, known)
             yield from self._patch(parent, record, known, file)
         elif known and self._is_equal(known, record, file):
@@ -264,7 +267,7 @@ class Mirror:
         known.is_aged = status.st_ctime_ns < self._aged_ns
         known.read_in = self._pass
         is_shared = status.st_nlink > 1 or known.source in self._linkable
-        if is_shared or record.size_bytes > BLOCK_BYTES:
+        if is_shared or record.size_bytes > SMALL_BYTES_MAX:
             known.paths = known.paths or {f"{parent.path}/{record.name}": None}
             self._linkable[known.source] = known
 
@@ -429,13 +432,14 @@ def _differences(
     offset: int, content: bytes, old: bytes, new: bytes
 ) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and data of each run of blocks in a chunk whose hashes differ."""
-
-    def is_changed(start: int) -> bool:
-        at = start // BLOCK_BYTES * _HASH_BYTES
-        before, after = (it[at : at + _HASH_BYTES] or _HASH_OF_ZEROS for it in (old, new))
-        return before != after
-
-    for has_changed, run in groupby(range(0, len(content), BLOCK_BYTES), is_changed):
-        if has_changed:
-            starts = list(run)
-            yield offset + starts[0], content[starts[0] : starts[-1] + BLOCK_BYTES]
+    starts = range(0, len(content), BLOCK_BYTES)
+    old, new = (it.ljust(len(starts) * _HASH_BYTES, b"\0") for it in (old, new))
+    changed = [
+        start
+        for start, at in zip(starts, range(0, len(new), _HASH_BYTES), strict=True)
+        if old[at : at + _HASH_BYTES] != new[at : at + _HASH_BYTES]
+    ]
+    # Within a run, a block's start advances with its position in the list.
+    for _, run in groupby(enumerate(changed), lambda it: it[1] - it[0] * BLOCK_BYTES):
+        blocks = [start for _, start in run]
+        yield offset + blocks[0], content[blocks[0] : blocks[-1] + BLOCK_BYTES]
