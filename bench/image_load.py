@@ -21,7 +21,7 @@ from tests.support.docker_engine import DockerEngine, recent_docker
 from tests.support.image_archives import json_entry
 from tests.system.applications.lab import Node, running_lab
 
-ROUNDS = 3
+ROUNDS = 5
 LAYER_BYTES = 256 << 20
 
 
