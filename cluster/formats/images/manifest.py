@@ -63,12 +63,6 @@ CHAIN_CHARS = 24
 IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 """Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
-MANIFEST_TYPES = (
-    IMAGE_TYPE,
-    _INDEX_TYPE,
-    "application/vnd.docker.distribution.manifest.v2+json",
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-)
 _BASE_VARIANTS = {"amd64": ("", "v1"), "arm64": ("", "v8"), "arm": ("v7", "", "v6", "v5")}
 """The variants that every CPU of an architecture runs, best first. `amd64/v3` needs AVX2."""
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")

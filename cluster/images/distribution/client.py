@@ -1,6 +1,7 @@
 """Performs a daemon's calls with the OCI distribution API, with retries and mirrors.
 
-It runs in the `sandbox`, and can load no further module there.
+It runs in the `sandbox`, and can load no further module there. Each request of the daemon waits for
+its imports, so it uses none of the cluster's model.
 
 Source: OCI distribution-spec 1.1, "Pull" and "Push".
 """
@@ -15,7 +16,6 @@ from http import HTTPStatus
 from typing import assert_never
 
 from cluster.aio.task_group import ungrouped
-from cluster.formats.images.manifest import MANIFEST_TYPES, is_digest
 from cluster.images.distribution import framing, messages
 from cluster.images.distribution.messages import STALLED_S, Call, Cause, Data, Done, Failure, Reply
 from cluster.images.distribution.responses import Backoff, RequestError
@@ -26,7 +26,13 @@ TRANSFERS_MAX = 6
 RESUME_S = 30.0
 """Time without data within a blob, after which the rest is requested again."""
 _CHUNK_BYTES = 1024 * 1024
-_ACCEPT = {"Accept": ", ".join(MANIFEST_TYPES)}
+_ACCEPT = {
+    "Accept": "application/vnd.oci.image.index.v1+json, "
+    "application/vnd.oci.image.manifest.v1+json, "
+    "application/vnd.docker.distribution.manifest.list.v2+json, "
+    "application/vnd.docker.distribution.manifest.v2+json"
+}
+_SHA256 = "sha256:"
 
 type _Send = Callable[[Reply], Awaitable[None]]
 
@@ -179,7 +185,7 @@ async def _resolve(transport: Transport) -> Done:
         request = await _manifest_request(transport, "HEAD", name.digest or name.tag, _ACCEPT)
         async with transport.open(request) as response:
             digest = name.digest or response.headers.get("Docker-Content-Digest", "")
-        if is_digest(digest):
+        if digest.startswith(_SHA256):
             return Done(digest)
     except RequestError as error:
         # The server may not support HEAD, or may explain an unusual refusal in a body.
@@ -194,7 +200,7 @@ async def _get_manifest(version: str, transport: Transport) -> Done:
     async with transport.open(request) as response:
         content = await read_document(response)
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
-    if is_digest(version) and digest != version:  # the registry may have what a mirror has damaged
+    if version.startswith(_SHA256) and digest != version:  # then a mirror is given up
         raise RequestError(Cause.OTHER, f"the manifest {version} does not match its digest")
     return Done(digest, content)
 

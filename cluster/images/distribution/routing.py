@@ -1,12 +1,11 @@
-"""Decides where the requests for an image go: mirrors, other locations and proxies (pure).
+"""Decides where the requests for an image go: to mirrors, or to another location (pure).
 
-Sources: containers-registries.conf(5), and Go's `httpproxy` package, which Docker uses.
+Source: containers-registries.conf(5).
 """
 
-import ipaddress
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Literal
 
@@ -114,31 +113,3 @@ def _parse_location(text: str) -> Reference:
         if str(moved := parse_reference(text)) == text:
             return moved
     raise ImageError(f"invalid location in registries.conf: {text!r} is not a full image name")
-
-
-def proxy_for(proxies: Mapping[str, str], scheme: str, host: str, port: int) -> str | None:
-    """Return the URL of the proxy for a server, or None to connect directly.
-
-    Args:
-        proxies: See `Settings.proxies`.
-        host: A lowercase name, or an IP address without brackets.
-    """
-    proxy = proxies.get(scheme)
-    exceptions = ["localhost", "127.0.0.0/8", "::1", *proxies.get("no", "").lower().split(",")]
-    if not proxy or _is_listed(filter(None, map(str.strip, exceptions)), host, port):
-        return None
-    return proxy if "://" in proxy else f"http://{proxy}"
-
-
-def _is_listed(entries: Iterable[str], host: str, port: int) -> bool:
-    """Return whether NO_PROXY lists a server. `example.com` includes its subdomains."""
-    for entry in entries:
-        is_ipv6 = entry.count(":") > 1 and not entry.startswith("[")
-        name = entry if is_ipv6 else entry.removesuffix(f":{port}").strip("[]")
-        try:
-            if ipaddress.ip_address(host) in ipaddress.ip_network(name, strict=False):
-                return True
-        except ValueError:
-            if name in ("*", host) or host.endswith(f".{name.lstrip('*.')}"):
-                return True
-    return False

@@ -19,20 +19,21 @@ from http import HTTPStatus
 import aiohttp
 from yarl import URL
 
-from cluster.formats.images.manifest import MANIFEST_BYTES_MAX
 from cluster.formats.images.reference import HUB, registry_domain
+from cluster.images.distribution.framing import MESSAGE_BYTES_MAX
 from cluster.images.distribution.messages import Cause, Credentials, Endpoint, Purpose, Settings
+from cluster.images.distribution.proxies import proxy_for
 from cluster.images.distribution.responses import (
     RequestError,
     read_challenges_untrusted,
     read_error_untrusted,
     read_token_untrusted,
 )
-from cluster.images.distribution.routing import proxy_for
 from dataplane.memfd import memfd_create
 
 REDIRECTS_MAX = 10
 _REDIRECTS = (301, 302, 303, 307, 308)
+_DOCUMENT_BYTES_MAX = MESSAGE_BYTES_MAX // 2
 _ERROR_BYTES_MAX = 64 * 1024
 _HUB_HOST = "registry-1.docker.io"
 
@@ -247,9 +248,9 @@ def location_of(response: aiohttp.ClientResponse) -> URL:
 
 async def read_document(response: aiohttp.ClientResponse) -> bytes:
     """Return a manifest or a token response, or raise `RequestError` if it is too large."""
-    content = await _read_start(response, MANIFEST_BYTES_MAX + 1)
-    if len(content) > MANIFEST_BYTES_MAX:
-        text = f"the response is too large: expected at most {MANIFEST_BYTES_MAX} bytes"
+    content = await _read_start(response, _DOCUMENT_BYTES_MAX + 1)
+    if len(content) > _DOCUMENT_BYTES_MAX:
+        text = f"the response is too large: expected at most {_DOCUMENT_BYTES_MAX} bytes"
         raise RequestError(Cause.OTHER, text)
     return content
 

@@ -130,6 +130,13 @@ async def test_basic_challenge_gets_the_password(
     assert requested(registry, "HEAD")[0]["Authorization"].startswith("Basic ")
 
 
+async def test_host_name_is_resolved_in_the_sandbox(
+    image_store: ImageStore, registry: Registry
+) -> None:
+    name = parse_reference(f"localhost:{registry.server_port}/library/app")
+    assert await image_store.registry.digest(name)
+
+
 async def test_registry_without_head_is_asked_with_get(
     image_store: ImageStore, registry: Registry
 ) -> None:

@@ -12,6 +12,7 @@ from cluster.formats.images.reference import parse_reference
 from cluster.images import manifest_cache
 from cluster.images.distribution.framing import receive_untrusted
 from cluster.images.distribution.messages import Purpose, Reply
+from cluster.images.distribution.proxies import proxy_for
 from cluster.images.distribution.responses import (
     WAIT_S_MAX,
     Backoff,
@@ -20,7 +21,7 @@ from cluster.images.distribution.responses import (
     read_error_untrusted,
     read_token_untrusted,
 )
-from cluster.images.distribution.routing import endpoints, parse_registries_conf, proxy_for
+from cluster.images.distribution.routing import endpoints, parse_registries_conf
 
 DIGEST = f"sha256:{'a' * 64}"
 CONF = b"""
