@@ -114,14 +114,6 @@ class ArchiveWriter:
         return info.tobuf() + _padded(content)
 
 
-def encode_archive(manifest: bytes, members: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield an archive, given its JSON manifest and the output of `encode_member`."""
-    writer = ArchiveWriter(manifest)
-    yield writer.start()
-    yield from map(writer.add, members)
-    yield writer.end()
-
-
 def encode_member(
     path: str, record: Record, spans: Sequence[tuple[int, int]] = (), data: Iterable[bytes] = ()
 ) -> Iterator[bytes]:

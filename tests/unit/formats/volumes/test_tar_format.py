@@ -16,7 +16,15 @@ from hypothesis import strategies as st
 from cluster.formats.volumes import tar_format
 from cluster.formats.volumes.record import Record
 from cluster.formats.volumes.tar_format import ArchiveReader, encode_member
-from tests.unit.volumes.exports import MANIFEST, SMALL, TIMES, archive_of, decode, member
+from tests.unit.volumes.exports import (
+    MANIFEST,
+    SMALL,
+    TIMES,
+    archive_of,
+    decode,
+    encode_archive,
+    member,
+)
 
 
 def test_archive_that_is_truncated_at_any_byte_is_rejected() -> None:
@@ -142,7 +150,7 @@ def test_forged_hostnames_are_rejected(hostnames: object) -> None:
     "top", [b"", member("data"), member("other", tarfile.DIRTYPE)], ids=["none", "file", "name"]
 )
 def test_archive_without_its_top_directory_is_rejected(top: bytes) -> None:
-    archive = io.BytesIO(b"".join(tar_format.encode_archive(MANIFEST, [top])))
+    archive = io.BytesIO(encode_archive(MANIFEST, [top]))
     with pytest.raises(ValueError, match="unexpected path"):
         next(ArchiveReader(archive).members_untrusted())
 
