@@ -5,18 +5,20 @@ goes on where the last one has stopped.
 """
 
 import asyncio
+import logging
 from collections.abc import Sequence
-from functools import partial
 
-from cluster.aio.reconcile import reconcile
+from cluster.aio.waiting import wait_for_event
 from cluster.api.admin.restore_copies import CopyRequest
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.node_client import NodeApi
 from cluster.control.restores.steps import NodeWork, node_work
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.state.changes import AdvanceRestore, RestoreStep
-from cluster.state.snapshot import Snapshot
 
+logger = logging.getLogger(__name__)
+
+WATCH_PERIOD_S = 1.0
 REQUEST_TIMEOUT_S = 60.0
 REQUESTS_MAX = 8
 """The number of requests that one loop has open at a time."""
@@ -33,21 +35,25 @@ async def drive_restores(backend: StoreAndRemote) -> None:
 
 
 async def _drive(backend: StoreAndRemote, step: RestoreStep) -> None:
-    def decide(snapshot: Snapshot) -> list[NodeWork]:
-        work = [it for it in node_work(snapshot) if it.step is step]
-        return work if work and backend.raft_view().leader == backend.membership().node else []
+    """Perform one kind of work whenever this node is the leader.
 
-    with backend.watch() as changed:
-        await reconcile(
-            f"restores ({step})",
-            changed,
-            backend.snapshot,
-            decide,
-            partial(_perform_all, backend),
-            next_wakeup_s=lambda it: RETRY_S if node_work(it) else None,  # for an election
-            retry_after_s=RETRY_S,
-            retry_after_s_max=RETRY_S_MAX,
-        )
+    The watch is renewed in each round, because the node may become a manager or join another
+    cluster. Its event may be the node's own, so `reconcile`, which clears it, cannot be used.
+    """
+    retry_s = RETRY_S
+    while True:
+        with backend.watch() as changed:
+            work = [it for it in node_work(backend.snapshot()) if it.step is step]
+            if not work or backend.raft_view().leader != backend.membership().node:
+                await wait_for_event(changed, WATCH_PERIOD_S)
+                continue
+        try:
+            await _perform_all(backend, work)
+            retry_s = RETRY_S
+        except ClusterError as error:
+            logger.warning("restore step failed, will retry: step=%s error=%s", step, error)
+            await asyncio.sleep(retry_s)
+            retry_s = min(2 * retry_s, RETRY_S_MAX)
 
 
 async def _perform_all(backend: StoreAndRemote, work: Sequence[NodeWork]) -> None:
@@ -67,7 +73,7 @@ async def _perform_all(backend: StoreAndRemote, work: Sequence[NodeWork]) -> Non
             failures.setdefault(key, AdvanceRestore(key, RestoreStep.FAIL, number, error=error))
         else:
             steps.append(AdvanceRestore(key, one.step, number))
-    # Recording the same failure again would wake this loop at once.
+    # A failure that repeats itself is written to the Raft log only once.
     known = {(it.restore.id, it.restore.error) for it in work}
     if work[0].step is RestoreStep.INSTALL:
         steps += (it for it in failures.values() if (it.id, it.error) not in known)
