@@ -49,7 +49,7 @@ def encode_header(info: tarfile.TarInfo) -> bytes:
     )
     if not is_plain:
         return info.tobuf()
-    numbers = (info.mode & 0o7777, info.uid, info.gid, info.size, info.mtime)
+    numbers = (info.mode & 0o7777, info.uid, info.gid, info.size, int(info.mtime))
     block = _encode_block(name, numbers, info.type, info.linkname)
     if not records:
         return block
@@ -64,7 +64,7 @@ def _pax_record(key: str, value: str) -> str:
     return f"{len(rest) + digits}{rest}"
 
 
-def _encode_block(name: str, numbers: tuple[float, ...], kind: bytes, target: str) -> bytes:
+def _encode_block(name: str, numbers: tuple[int, ...], kind: bytes, target: str) -> bytes:
     octal = b"%07o\0%07o\0%07o\0%011o\0%011o\0        " % numbers
     block = _BLOCK.pack(name.encode(), octal, kind, target.encode(), tarfile.POSIX_MAGIC)
     return b"%b%06o\0%b" % (block[: _CHECKSUM.start], _sum(block), block[_CHECKSUM.stop :])
