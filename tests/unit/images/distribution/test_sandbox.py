@@ -8,6 +8,7 @@ import subprocess
 import sys
 from base64 import b64encode
 from collections.abc import AsyncGenerator, Generator
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,14 +16,13 @@ import psutil
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from msgspec.structs import replace
 
 from cluster.aio.storage import StorageGuard
 from cluster.formats.images.image import ImageError, SilentRegistryError
 from cluster.formats.images.manifest import MANIFEST_BYTES_MAX
 from cluster.formats.images.reference import parse_reference
 from cluster.images.distribution import channel
-from cluster.images.distribution.host_settings import REGISTRIES_CONF, read_settings
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
 from cluster.images.distribution.messages import (
     Call,
     Data,
@@ -31,7 +31,6 @@ from cluster.images.distribution.messages import (
     GetManifest,
     Reply,
     Resolve,
-    Settings,
     Target,
 )
 from cluster.images.distribution.sandbox import USER_ID
@@ -111,6 +110,8 @@ def test_client_is_confined_during_a_pull(
 async def test_client_reads_the_ca_and_private_client_key_of_a_registry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """It is behind a proxy, because a registry on loopback is not verified."""
+
     async def respond(_request: web.BaseRequest) -> web.Response:
         return web.json_response({"schemaVersion": 2})
 
@@ -118,7 +119,7 @@ async def test_client_reads_the_ca_and_private_client_key_of_a_registry(
     openssl = await asyncio.create_subprocess_exec(
         "openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-pkeyopt",
         "ec_paramgen_curve:P-256", "-subj", "/CN=test", "-addext",
-        "subjectAltName=IP:127.0.0.1", "-out", certificate, "-keyout", key,
+        "subjectAltName=DNS:registry.test", "-out", certificate, "-keyout", key,
     )  # fmt: skip
     assert await openssl.wait() == 0
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=certificate)
@@ -126,7 +127,7 @@ async def test_client_reads_the_ca_and_private_client_key_of_a_registry(
     context.verify_mode = ssl.CERT_REQUIRED
     server = RawTestServer(respond)
     await server.start_server(ssl=context)
-    address = server.make_url("/").authority
+    address = "registry.test"
     directory = tmp_path / ".config/containers/certs.d" / address
     directory.mkdir(mode=0o700, parents=True)
     for path in (certificate, key):
@@ -135,14 +136,21 @@ async def test_client_reads_the_ca_and_private_client_key_of_a_registry(
     (tmp_path / "site.pem").write_bytes(key.read_bytes() + certificate.read_bytes())
     name = parse_reference(f"{address}/nginx:1")
 
-    async def verifying(target: Target, storage: None) -> Settings:
-        """Unlike a real one, a registry on loopback is insecure."""
-        found = await read_settings(target, storage)
-        assert not any(b"PRIVATE" in it for it in found.authorities)
-        return replace(found, endpoints=(replace(found.endpoints[0], is_insecure=False),))
+    async def tunnel(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if b"Proxy-Authorization: Basic bWU6cHc=" in await reader.readuntil(b"\r\n\r\n"):
+            writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+            answers, requests = await asyncio.open_connection(server.host, server.port)
+            await asyncio.gather(copy(reader, requests), copy(answers, writer))
+        writer.close()
 
-    monkeypatch.setattr(channel, "read_settings", verifying)
-    async with server:
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError):
+            while chunk := await reader.read(4096):
+                writer.write(chunk)
+
+    async with server, await asyncio.start_server(tunnel, "127.0.0.1") as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", f"me:pw@127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        monkeypatch.setenv("NO_PROXY", "other.test")
         with pytest.raises(ImageError, match=r"self-signed.* /etc/docker/certs.d/"):
             await Registry().digest(name)
         with monkeypatch.context() as patch:

@@ -117,7 +117,7 @@ async def test_pull_does_not_replace_a_tag_that_was_loaded_meanwhile(
 ) -> None:
     resolve = image_store.registry.digest
 
-    async def load_and_resolve(reference: Reference, auth: str) -> str:
+    async def load_and_resolve(reference: Reference, auth: str, **_options: bool) -> str:
         await add(image_store, text_layer("mine"))
         return await resolve(reference, auth)
 
