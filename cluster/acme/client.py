@@ -110,6 +110,16 @@ class AcmeClient:
         await self._register()
         return await self._post(url, body)
 
+    async def update_contact(self) -> None:
+        """Replace the contact address of the account, if the server has another."""
+        await self._register()
+        known = (await self._post(self._account, None)).document.get("contact") or []
+        if known != self._contact():
+            await self._post(self._account, {"contact": self._contact()})
+
+    def _contact(self) -> list[str]:
+        return [f"mailto:{self.settings.mail}"] if self.settings.mail else []
+
     async def _get_directory(self) -> Directory:
         if self._directory is None:
             async with self._request("GET", self.settings.directory) as response:
@@ -122,7 +132,7 @@ class AcmeClient:
         if self._account:
             return
         settings, url = self.settings, (await self._get_directory()).new_account
-        contact = [f"mailto:{settings.mail}"] if settings.mail else []
+        contact = self._contact()
         body: dict[str, object] = {"termsOfServiceAgreed": settings.is_agreed, "contact": contact}
         if settings.eab_key_id:
             # A binding may be valid only once, so it is not sent for an account that exists.

@@ -11,7 +11,7 @@ Source: Let's Encrypt's integration guide (renew when a third of the lifetime re
 limits (five failed validations per hostname per hour); RFC 9773, section 4.2.
 """
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 from zlib import crc32
 
@@ -95,11 +95,26 @@ def awaiting_renewal(snapshot: Snapshot, now: float) -> list[AcmeCertificate]:
     return [it for it in idle if it.directory == directory and now < it.renew_at]
 
 
-def leftover(snapshot: Snapshot) -> list[AcmeCertificate]:
-    """Return the certificates whose TXT record no order needs any more, each without its order."""
+@dataclass(frozen=True, slots=True)
+class Cleanup:
+    """The removal of a certificate's TXT record."""
+
+    certificate: AcmeCertificate
+
+
+def leftover(snapshot: Snapshot) -> list[Cleanup]:
+    """Return the removals of the TXT records that no required order needs any more.
+
+    An order that has not requested validation ends with its record. Any other may be issued, and
+    holds the only copy of its key, so it stays until `obsolete` deletes it.
+    """
     published = [it for it in snapshot.certificates.values() if it.txt_value]
     required = _required(snapshot) if published else {}
-    return [replace(it, order=None) for it in published if not (it.order and it.name in required)]
+    return [
+        Cleanup(stale if stale.order and stale.order.is_answered else replace(stale, order=None))
+        for stale in published
+        if not (stale.order and stale.name in required)
+    ]
 
 
 def needs_dns(snapshot: Snapshot, name: str) -> bool:

@@ -77,6 +77,8 @@ class Boulder:
         """Replaces the suggested window of every certificate."""
         self.issuance_s = 3
         self._accounts: list[dict[str, str]] = []
+        self.contacts: list[list[str]] = []
+        """The contact addresses of each account."""
         self._nonces = set[str]()
         self._counter = count()
 
@@ -93,8 +95,8 @@ class Boulder:
             payload, key = self._verified(request, await request.read())
             if self.faults[endpoint]:
                 raise self.faults[endpoint].pop(0)
-            if endpoint == "account":
-                response = self._account(payload, key)
+            if endpoint == "account" and not name:
+                response = self._new_account(payload, key)
             else:
                 response = getattr(self, f"_{endpoint}")(name, payload)
         except ProblemError as error:
@@ -142,7 +144,12 @@ class Boulder:
     def _nonce(self, *_: object) -> web.Response:
         return web.Response()
 
-    def _account(self, payload: dict[str, Any], key: dict[str, str]) -> web.Response:
+    def _account(self, number: str, payload: dict[str, Any] | None) -> web.Response:
+        if payload:
+            self.contacts[int(number)] = _checked_contact(payload)
+        return web.json_response({"status": "valid", "contact": self.contacts[int(number)]})
+
+    def _new_account(self, payload: dict[str, Any], key: dict[str, str]) -> web.Response:
         if binding := payload.get("externalAccountBinding"):
             self._bind(binding, key)
         if key not in self._accounts:
@@ -150,8 +157,7 @@ class Boulder:
                 raise ProblemError(400, "accountDoesNotExist", "No account exists with this key")
             if self.external_accounts is not None and not binding:
                 raise ProblemError(400, "externalAccountRequired", "A binding is required")
-            if any(it.endswith("@example.com") for it in payload["contact"]):
-                raise ProblemError(400, "invalidContact", "contact email has forbidden domain")
+            self.contacts.append(_checked_contact(payload))
             self._accounts.append(key)
         location = {"Location": self.url("account", self._accounts.index(key))}
         return web.json_response({"status": "valid"}, headers=location)
@@ -249,6 +255,12 @@ class Boulder:
         window = {"start": f"{_time(start):%FT%TZ}", "end": f"{_time(end):%FT%TZ}"}
         headers = {"Retry-After": str(5 * HOUR_S)}
         return web.json_response({"suggestedWindow": window}, headers=headers)
+
+
+def _checked_contact(payload: dict[str, Any]) -> list[str]:
+    if any(it.endswith("@example.com") for it in payload["contact"]):
+        raise ProblemError(400, "invalidContact", "contact email has forbidden domain")
+    return payload["contact"]
 
 
 def _decoded(text: str) -> bytes:

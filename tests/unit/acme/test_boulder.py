@@ -18,6 +18,7 @@ from cluster.model.ids import ClusterId, ServiceId
 from cluster.model.service import Service, ServiceSpec, TaskSpec
 from cluster.model.version import VERSION
 from cluster.node.manager.acme_certificates import AcmeCertificates
+from cluster.node.manager.acme_contact import RETRY_S, AcmeContact
 from cluster.node.manager.acme_renewals import AcmeRenewals
 from cluster.state.changes import PutCertificate, PutCluster, PutService
 from cluster.store.proposer import Proposer
@@ -44,6 +45,7 @@ class Leader:
             self.replica, self.proposer, lambda: ca.now, has_record=resolves
         )
         self.renewals = AcmeRenewals(self.replica, self.proposer, lambda: ca.now, self._client)
+        self._contact = AcmeContact(lambda: ca.now, self._client)
 
     @property
     def stored(self) -> AcmeCertificate:
@@ -80,6 +82,10 @@ class Leader:
                 assert self.stored.credential.endswith(self.ca.orders[-1].chain)
                 return self.ca.now - start
         raise AssertionError(self.stored.error)
+
+    async def send_contact(self) -> None:
+        if due := self._contact.due(self.replica.snapshot()):
+            await self._contact.send(due)
 
     async def check(self, after_s: float = 0.0) -> None:
         self.ca.now += after_s
@@ -287,3 +293,40 @@ async def test_refused_setting_names_its_option(
     await leader.configure(**settings)
     await leader.step()
     assert f"Run `hivewire swarm update {option}" in leader.stored.error
+
+
+async def test_changed_mail_reaches_the_account_without_an_order(leader: Leader) -> None:
+    await leader.send_contact()
+    assert not leader.ca.requests
+    await leader.obtain()
+    for mail, contact in (("a@a.org", ["mailto:a@a.org"]), ("", [])):
+        await leader.configure(mail=mail)
+        await leader.send_contact()
+        assert leader.ca.contacts == [contact]
+    leader.ca.requests.clear()
+    await leader.send_contact()
+    assert (leader.ca.requests, len(leader.ca.orders)) == ([], 1)
+
+
+async def test_mail_is_sent_again_after_a_server_error(leader: Leader) -> None:
+    await leader.obtain()
+    await leader.configure(mail="a@a.org")
+    leader.ca.faults["account"].append(ProblemError(500, "serverInternal", "try again"))
+    await leader.send_contact()
+    await leader.send_contact()
+    assert leader.ca.contacts == [[]]
+    leader.ca.now += RETRY_S
+    await leader.send_contact()
+    assert leader.ca.contacts == [["mailto:a@a.org"]]
+
+
+async def test_refused_mail_is_logged_once_and_stops_no_renewal(
+    leader: Leader, caplog: pytest.LogCaptureFixture
+) -> None:
+    await leader.obtain()
+    await leader.configure(mail="you@example.com")
+    for _ in range(2):
+        await leader.send_contact()
+        leader.ca.now += RETRY_S
+    assert caplog.text.count("--acme-mail") == 1
+    await leader.obtain()

@@ -158,6 +158,22 @@ async def test_next_leader_removes_the_record_of_a_removed_service(scene: Scene)
     assert scene.actions() == ["present", "cleanup"]
 
 
+async def test_issued_key_survives_the_removal_of_its_service(scene: Scene) -> None:
+    scene.server.verdict = "processing"
+    await scene.deploy(WILDCARD)
+    async with scene.leader():
+        await wait_until(lambda: "the order" in scene.server.requests, timeout_s=PROMPT_S)
+        order = scene.certificate().order
+        await scene.proposer.propose([DeleteService(ServiceId("s"))])
+        await scene.cleaned_up()
+        assert scene.certificate().order == order
+        scene.server.status = "ready"
+        await scene.deploy(WILDCARD)
+        await wait_until(lambda: scene.certificate().credential, timeout_s=PROMPT_S)
+    assert scene.certificate().credential.startswith(order.key)
+    assert scene.server.requests.count("order") == 1
+
+
 def test_certificate_outlives_its_record() -> None:
     unused = AcmeCertificate(WILDCARD, txt_value="v")
     assert not control.obsolete(Snapshot(certificates={WILDCARD: unused}), 1.0)
