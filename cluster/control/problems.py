@@ -36,7 +36,7 @@ from cluster.control.problem_rules.services import (
     unmounted_volume_problems,
 )
 from cluster.control.slots import should_run
-from cluster.model.faults import safe_identifier
+from cluster.model.faults import quoted_name
 from cluster.model.ids import ServiceId, TaskId
 from cluster.model.node import Severity
 from cluster.model.problems import AWAIT_LEADER, KINDS, Problem, problem
@@ -82,7 +82,7 @@ def _guest_problems(snapshot: Snapshot, unreachable: frozenset[str]) -> Iterator
             continue
         state = "lost" if task.node in unreachable else guest_state(task)
         if state in ("lost", "disconnected"):
-            name = safe_identifier(task.service_name)
+            name = quoted_name(task.service_name)
             found = problem(f"guest-{state}", f"guest {name}", "", (key,), guest=name)
             yield replace(found, origins=(task.node or "",))
 

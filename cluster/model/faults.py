@@ -145,7 +145,7 @@ def split_storage_subject(subject: str) -> tuple[str, str]:
 
 
 def safe_identifier(text: str) -> str:
-    """Return untrusted text in a form that is harmless in a command that an operator pastes."""
+    """Return a subject that no user chooses as one plain word. Use `quoted_name` for others."""
     return _UNSAFE.sub("_", text[:SUBJECT_LENGTH_MAX])
 
 
@@ -161,6 +161,11 @@ def safe_path(path: str) -> str:
 def quoted_path(path: str) -> str:
     """Return an untrusted path as one word of a command that an operator pastes."""
     return shlex.quote(safe_path(path))
+
+
+def quoted_name(name: str) -> str:
+    """Return an untrusted name, such as a node's, as `quoted_path` would. An empty one stays so."""
+    return name and quoted_path(name)
 
 
 def is_name_of(name: str, path: str) -> bool:

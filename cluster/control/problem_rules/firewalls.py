@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 from cluster.control.problem_rules.observations import Observations
 from cluster.control.slots import is_live
-from cluster.model.faults import Fault, safe_identifier
+from cluster.model.faults import Fault, quoted_name
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.node import NodeState, node_name
 from cluster.model.problems import Problem, problem
@@ -79,7 +79,7 @@ def _host_ports(tasks: Iterable[Task], firewalls: _Firewalls) -> Iterable[tuple[
 
 
 def _standalone_problems(task: Task, firewalls: _Firewalls) -> Iterator[Problem]:
-    name = safe_identifier(task.service_name)
+    name = quoted_name(task.service_name)
     noun, again = ("guest", "attach it again") if task.guest else ("container", "create it again")
     found = _Subject(f"{noun} {name}", task.service)
     ports = [*_host_ports([task], firewalls)]

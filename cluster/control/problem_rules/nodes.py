@@ -12,12 +12,11 @@ from cluster.control.slots import is_live
 from cluster.model.assignment import ClusterInfo
 from cluster.model.cluster import FloatingInfo
 from cluster.model.faults import (
-    PATH_FAULTS,
     STORAGE_FAULTS,
     Fault,
     FaultKind,
+    quoted_name,
     quoted_path,
-    safe_identifier,
     split_storage_subject,
 )
 from cluster.model.https.settings import PORT
@@ -64,7 +63,7 @@ class _NamedNode:
 
     def problem(self, kind: str, services: Iterable[str] = (), /, **values: object) -> Problem:
         """Return a problem of this node, which also shows in the rows of `services`."""
-        name = safe_identifier(self.name)
+        name = quoted_name(self.name)
         return problem(
             kind, f"node {name}", self.id, tuple(services), node=name, node_id=self.id, **values
         )
@@ -99,7 +98,7 @@ def _naming(found: Problem, missing: list[Node]) -> Problem:
     """Make a problem of the local node the one report of the managers that do not respond."""
     if not missing:
         return found
-    names = ", ".join(sorted(safe_identifier(node_name(node)) for node in missing))
+    names = ", ".join(sorted(quoted_name(node_name(node)) for node in missing))
     noun = "manager" if len(missing) == 1 else "managers"
     return replace(
         found,
@@ -152,7 +151,7 @@ def _fault_problem(
         services = [it.id for it in snapshot.services.values() if subject in _ports(it)]
     service = snapshot.services.get(services[0]) if services else None
     values: dict[str, object] = {
-        "subject": quoted_path(subject) if fault.kind in PATH_FAULTS else safe_identifier(subject),
+        "subject": quoted_name(subject),
         "service": service.spec.name if service else "SERVICE",
         "vxlan_port": info.data_path_port,
         "wireguard_port": info.encrypted_path_port,
@@ -252,7 +251,7 @@ def _nat_problem(node: _NamedNode, snapshot: Snapshot, seen: Observations) -> Pr
     if own is None or seen.info is None or not may_nat_separate(seen.info, node.id, own.id):
         return None
     ports = {"gossip_port": own.gossip_port, "wireguard_port": seen.info.encrypted_path_port}
-    return node.problem("nat-blocked", subject=safe_identifier(node_name(own)), **ports)
+    return node.problem("nat-blocked", subject=quoted_name(node_name(own)), **ports)
 
 
 def _is_needed_for_quorum(node: Node, seen: Observations) -> bool:

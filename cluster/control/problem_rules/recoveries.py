@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from cluster.control.recovery.conflicts import open_conflicts
 from cluster.control.recovery.keys import is_backup_key_unconfirmed
 from cluster.control.recovery.review import held_nodes, is_waiting
-from cluster.model.faults import safe_identifier
+from cluster.model.faults import quoted_name
 from cluster.model.node import Availability, node_name
 from cluster.model.problems import Problem, problem
 from cluster.state.snapshot import Snapshot
@@ -20,7 +20,7 @@ def restore_problems(snapshot: Snapshot, unreachable: frozenset[str]) -> Iterato
         yield problem("backup-key-unconfirmed", "the cluster")
     for node in held_nodes(snapshot):
         if node.spec.availability is Availability.PAUSE and node.id not in unreachable:
-            name = safe_identifier(node_name(node))
+            name = quoted_name(node_name(node))
             yield problem("node-held", f"node {name}", node.id, node_id=node.id)
 
 
@@ -36,7 +36,7 @@ def recovery_problems(snapshot: Snapshot) -> Iterator[Problem]:
             service=lost.service,
             replica=lost.owner,
             volume=shlex.quote(lost.volume),
-            node=safe_identifier(lost.node_name),
+            node=quoted_name(lost.node_name),
             node_id=lost.node,
             current=shlex.quote(current.volume),
             current_node_id=current.node,

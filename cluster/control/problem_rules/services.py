@@ -26,7 +26,7 @@ from cluster.control.slots import (
 )
 from cluster.control.volumes.hidden_data import is_unmounted
 from cluster.model.container import MountKind
-from cluster.model.faults import Fault, FaultKind, safe_identifier
+from cluster.model.faults import Fault, FaultKind, quoted_name
 from cluster.model.node import Severity, node_name
 from cluster.model.problems import (
     KEPT_FILE,
@@ -146,7 +146,7 @@ def _origin(task: Task) -> str:
 def _located(task: Task, snapshot: Snapshot) -> str:
     """Return a replica's name with that of its node, such as `web.1 on w1`."""
     node = snapshot.nodes.get(task.node) if task.node else None
-    return replica_name(task) + (f" on {safe_identifier(node_name(node))}" if node else "")
+    return replica_name(task) + (f" on {quoted_name(node_name(node))}" if node else "")
 
 
 def _overdue_outage(
@@ -242,7 +242,7 @@ def unmounted_volume_problems(snapshot: Snapshot) -> Iterator[Problem]:
                 replica=binding.owner,
                 volume=shlex.quote(binding.volume),
                 type=MountKind.BIND if "/" in binding.volume else MountKind.VOLUME,
-                node=safe_identifier(node_name(node)),
+                node=quoted_name(node_name(node)),
                 node_id=node.id,
             )
 
@@ -281,5 +281,5 @@ def _setting_problems(service: Service, snapshot: Snapshot, now: float) -> Itera
             yield _of_service(kind, service, hostname=certificate.name, error=certificate.error)
     https = service.spec.https
     if https and https.dns_validated_names and (lacking := managers_without_dns_hook(snapshot)):
-        managers = ", ".join(map(safe_identifier, lacking))
+        managers = ", ".join(map(quoted_name, lacking))
         yield _of_service("acme-dns-hook-missing", service, managers=managers)

@@ -261,6 +261,20 @@ def test_path_is_shown_as_one_shell_word(kind: FaultKind, path: str, shown: str)
     assert path == shown or path not in found.message.replace(shown, "")
 
 
+@pytest.mark.parametrize(("name", "shown"), [
+    ("büro 2", "'büro 2'"), ("web+1", "web+1"), ("$(id)`id`", "'$(id)_id_'"),
+])  # fmt: skip
+def test_node_name_is_shown_as_one_shell_word(name: str, shown: str) -> None:
+    world = world_of("node a")
+    report(world, "a", Fault(FaultKind.PORT_TAKEN, "80/tcp"))
+    node = world.snapshot.nodes[NodeId("a")]
+    node = replace(node, description=replace(node.description, hostname=name))
+    world.snapshot = replace(world.snapshot, nodes={node.id: node})
+    (found,) = problems(world)
+    assert found.subject == f"node {shown}"
+    assert f" on {shown}," in found.remedy
+
+
 def test_long_path_is_limited_in_bytes() -> None:
     (fault,) = bounded_faults([Fault(FaultKind.STORAGE_FULL, "/x" + "é" * 999)])
     assert fault.subject == "/x" + "é" * 126
