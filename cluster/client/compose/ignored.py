@@ -33,7 +33,7 @@ TRANSLATED: Mapping[str, str] = {
         "pre_start profiles read_only restart scale secrets security_opt shm_size stdin_open "
         "stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes working_dir "
         "container_name cpu_period cpu_quota devices links network_mode platform pull_policy "
-        "volumes_from"
+        "label_file volumes_from"
     ),
     "services.*.build": (
         "additional_contexts args cache_from cache_to context dockerfile dockerfile_inline "

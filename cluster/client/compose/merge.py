@@ -24,7 +24,7 @@ _MAPPINGS: Mapping[str, str] = {
     "depends_on": "", "networks": "", "args": "=", "additional_contexts": "=", "ssh": "=",
 }  # fmt: skip
 """Keys whose list form is shorthand for a mapping, with the separator between key and value."""
-_LISTS = ("dns", "dns_search", "env_file", "extra_hosts", "tmpfs")
+_LISTS = ("dns", "dns_search", "env_file", "extra_hosts", "label_file", "tmpfs")
 """Keys that are merged as lists, whichever form they have."""
 _VERBATIM = ("args", "command", "content", "driver_opts", "entrypoint", "environment", "host_ip",
              "labels", "options", "sysctls", "test")  # fmt: skip

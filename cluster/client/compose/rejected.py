@@ -19,7 +19,6 @@ REMEDIES: Mapping[str, str] = {
     "services.*.cgroup_parent": "set the limits of each task in `deploy.resources.limits`",
     "services.*.cpuset": "limit the CPU time with `cpus`",
     "services.*.domainname": "write the fully qualified name in `hostname`",
-    "services.*.label_file": "list the labels in `labels`",
     "services.*.models": "run the model server as a service",
     "services.*.post_start": "use `pre_start`, or run the command in the service's entrypoint",
     "services.*.pre_stop": "let the service's entrypoint handle the `stop_signal`",

@@ -51,6 +51,7 @@ services:
     environment: {B: b}
     extra_hosts: ["host:192.0.2.2"]
     group_add: [staff]
+    label_file: a.env
     healthcheck:
       {test: "true", interval: 1s, timeout: 2s, retries: 7, start_period: 3s, start_interval: 4s}
     hostname: web

@@ -31,7 +31,6 @@ REJECTED_VALUES: dict[str, object] = {
     "services.*.volumes.volume.subpath": "a",
     "secrets.*.driver": "vault",
     "services.*.blkio_config": {"weight": 10},
-    "services.*.label_file": "a.env",
     "services.*.models": ["a"],
     "services.*.post_start": [{"command": "a"}],
     "services.*.pre_stop": [{"command": "a"}],
