@@ -47,6 +47,8 @@ REMOVE_ATTEMPTS = 50
 REMOVE_PAUSE_S = 0.01
 _PERIOD_US = 100_000
 """Docker's period for CPU quotas."""
+_QUOTA_US_MIN, _QUOTA_US_MAX = 1000, 2**44 - 1
+"""The quotas that the kernel accepts. Swarm admits a tenth of the minimum, and has no maximum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +194,9 @@ class Cgroups:
 
     def _limits(self, memory_bytes_max: int, nano_cpus_max: int) -> dict[str, str]:
         """Return the value for each cgroup file, in the order in which they must be written."""
-        memory, quota = str(memory_bytes_max), str(nano_cpus_max * _PERIOD_US // 1_000_000_000)
+        memory = str(memory_bytes_max)
+        quota_us = nano_cpus_max * _PERIOD_US // 1_000_000_000
+        quota = str(min(max(quota_us, _QUOTA_US_MIN), _QUOTA_US_MAX))
         limits: dict[str, str] = {}
         match self.version:
             case 0:

@@ -18,6 +18,8 @@ from cluster.runtime.id_map import is_host_root
 logger = logging.getLogger(__name__)
 
 _STATUS = Path("/proc/self/status")
+_NR_OPEN = Path("/proc/sys/fs/nr_open")
+"""The limit of `nofile` that not even root can exceed (setrlimit(2))."""
 _CAP_SYS_RESOURCE = 24
 _WARNINGS_MAX = 64
 
@@ -29,14 +31,20 @@ def allowed(limits: Iterable[Ulimit]) -> Sequence[Ulimit]:
     """
     found: list[Ulimit] = []
     for limit in limits:
-        _, hard_limit = resource.getrlimit(getattr(resource, f"RLIMIT_{limit.name.upper()}"))
-        if hard_limit == resource.RLIM_INFINITY or 0 <= limit.hard <= hard_limit or _may_raise():
+        hard_limit = _grantable(limit.name)
+        if hard_limit == resource.RLIM_INFINITY or 0 <= limit.hard <= hard_limit:
             found.append(limit)
             continue
         _warn_once(limit.name, hard_limit, limit.hard)
         soft = hard_limit if limit.soft < 0 else min(limit.soft, hard_limit)
         found.append(replace(limit, soft=soft, hard=hard_limit))
     return found
+
+
+def _grantable(name: str) -> int:
+    if _may_raise():
+        return int(_NR_OPEN.read_text()) if name == "nofile" else resource.RLIM_INFINITY
+    return resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))[1]
 
 
 @lru_cache(maxsize=_WARNINGS_MAX)

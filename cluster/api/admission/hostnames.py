@@ -15,6 +15,7 @@ from cluster.state.https import https_problem, name_conflict
 from cluster.state.ports import publishes_https_port
 from cluster.state.snapshot import Snapshot
 from dataplane.access import networks
+from dataplane.dns.resolv_conf import is_ip_address
 
 
 def check_hostnames(
@@ -68,10 +69,22 @@ def check_hostnames(
     # Check only changed settings, so that an expired certificate does not block scaling.
     known = snapshot.services.get(service_id)
     if known is None or known.spec.https != https:
+        _check_no_addresses(https, known.spec.https if known else None)
         _check_name_conflict(spec, snapshot)
         check_key_pair(https, snapshot, now)
         check_haproxy(spec, known.spec if known else None, snapshot)
         _check_dns_hook(https, known.spec.https if known else None, snapshot)
+
+
+def _check_no_addresses(https: Https, before: Https | None) -> None:
+    """Refuse a new IP address: the proxy selects by SNI, which has none (RFC 6066, section 3)."""
+    for name in https.names:
+        if is_ip_address(name) and not (before and name in before.names):
+            raise InvalidArgumentError(
+                f"invalid hostname {name!r} in label {LABEL}: expected a DNS name, because clients "
+                "do not name an IP address in a TLS handshake. Create a DNS record, or publish a "
+                "port instead"
+            )
 
 
 def certificate_warnings(spec: ServiceSpec, snapshot: Snapshot) -> list[str]:

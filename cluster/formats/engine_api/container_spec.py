@@ -4,6 +4,7 @@ An unsupported Docker option is rejected rather than ignored whenever ignoring i
 task's permissions or the data visible to it.
 """
 
+import posixpath
 import re
 from dataclasses import replace
 
@@ -275,7 +276,7 @@ def read_references(kind: FileKind, container: Fields) -> tuple[FileReference, .
         target = file.text("Name")
         if not name or not item.text(f"{title}ID"):
             raise InvalidArgumentError(f"{_INVALID}malformed {kind} reference")
-        if not target.strip("/"):
+        if not target.strip("/") or posixpath.basename(target) in (".", ".."):
             raise InvalidArgumentError(
                 f"{_INVALID}malformed file target reference, invalid file target name provided"
             )

@@ -42,6 +42,20 @@ def test_v2_is_detected_and_limits_are_written(tmp_path: Path, own: Path) -> Non
     assert cgroups.is_out_of_memory("task")
 
 
+@pytest.mark.parametrize(("nano_cpus", "quota_us"), [(5_000_000, 1000), (2**62, 2**44 - 1)])
+def test_cpu_quota_is_one_that_the_kernel_accepts(
+    tmp_path: Path, own: Path, nano_cpus: int, quota_us: int
+) -> None:
+    mount = unified(tmp_path, "cpu memory pids")
+    cgroups = Cgroups.detect(mount, own)
+    group = mount / "hivewire" / "task"
+    group.mkdir()
+    for file in ("cpu.max", "pids.max"):
+        (group / file).touch()
+    cgroups.create("task", memory_bytes_max=0, nano_cpus_max=nano_cpus, pids_max=0)
+    assert (group / "cpu.max").read_text() == f"{quota_us} 100000"
+
+
 def test_v2_is_used_without_the_io_controller(tmp_path: Path, own: Path) -> None:
     mount = unified(tmp_path, "cpu memory pids")
     assert Cgroups.detect(mount, own).version == 2

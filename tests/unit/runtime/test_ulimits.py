@@ -1,6 +1,7 @@
 """Ulimits that exceed the host's hard limits are lowered, not rejected."""
 
 import resource
+from pathlib import Path
 
 import pytest
 
@@ -19,3 +20,9 @@ def test_ulimits_are_capped_unless_daemon_can_raise_them(monkeypatch: pytest.Mon
     assert ulimits.allowed(requested) == given
     monkeypatch.setattr(ulimits, "_may_raise", lambda: True)
     assert ulimits.allowed(requested) == requested
+
+
+def test_unlimited_nofile_is_capped_even_for_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ulimits, "_may_raise", lambda: True)
+    most = int(Path("/proc/sys/fs/nr_open").read_text())
+    assert ulimits.allowed([Ulimit("nofile", -1, -1)]) == [Ulimit("nofile", most, most)]
