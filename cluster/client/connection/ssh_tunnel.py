@@ -112,7 +112,9 @@ class SshTunnel:
         is_exiting = isinstance(sys.exception(), KeyboardInterrupt | SystemExit)
         is_helper = isinstance(threading.current_thread(), ReadThread)
         batch = ["-oBatchMode=yes"] if is_exiting or is_helper else []
-        command = [*self._command(*master, *batch, "-E", str(log), self._forward), "cat"]
+        # If the user's configuration cleared our forwarding, the wait below would never end.
+        forward = ("-oClearAllForwardings=no", self._forward)
+        command = [*self._command(*master, *batch, "-E", str(log), *forward), "cat"]
         self._ssh = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
         while self._ssh.poll() is None:
             with suppress(OSError), self._connect_forwarded():

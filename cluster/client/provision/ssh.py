@@ -18,6 +18,7 @@ from cluster.client.errors import CliError
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
 
 _OPTIONS = (
+    "RemoteCommand=none",  # with the user's, such as `tmux attach`, ssh refuses any other command
     "ControlMaster=auto",
     "ControlPersist=30m",  # the connection is idle while the client assembles a package
     "ConnectTimeout=15",
