@@ -72,6 +72,7 @@ def test_packaged_unit_sets_no_option() -> None:
     unit = (PACKAGE / "hivewire.service").read_text()
     assert re.findall(r"^(?:Environment|ExecStart).*", unit, flags=re.MULTILINE) == [
         "Environment=HIVEWIRE_OPTIONS=",
+        "Environment=HOME=%h",  # for hooks
         "ExecStart=/usr/bin/hivewire daemon $HIVEWIRE_OPTIONS",
     ]
 
