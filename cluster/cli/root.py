@@ -99,6 +99,7 @@ _EQUIVALENTS = {
     "ps": "stack ps",
     "restart": "service update --force",
     "service restart": "service update --force",
+    "stack restart": "service update --force",
     "up": "stack deploy",
 }
 """The commands to suggest for those that users know from Compose and similar tools."""

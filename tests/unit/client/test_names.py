@@ -265,7 +265,7 @@ def test_commands_of_other_tools_get_a_suggestion(word: str, command: str) -> No
     assert f"'hivewire stack {command}'" in result.output
 
 
-@pytest.mark.parametrize("line", ["restart web", "service restart web"])
+@pytest.mark.parametrize("line", ["restart web", "service restart web", "stack restart"])
 def test_restart_suggests_a_forced_update(line: str) -> None:
     result = CliRunner().invoke(main, line.split())
     assert result.exit_code == 2
