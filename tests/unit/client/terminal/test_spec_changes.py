@@ -104,3 +104,10 @@ def test_empty_string_is_quoted() -> None:
     assert change_lines(SERVICE, {}, {"Labels": {"hivewire.egress": ""}}) == (
         'Labels.hivewire.egress: (none) -> ""',
     )
+
+
+def test_derived_labels_show_only_if_nothing_else_differs() -> None:
+    derived = {"hivewire.near-volumes": "data", "com.docker.stack.file-modes": "true"}
+    named = {**derived, "com.docker.stack.container-name": "db"}
+    assert change_lines(SERVICE, {}, {"Labels": named}) == ("ContainerName: (none) -> db",)
+    assert len(change_lines(SERVICE, {}, {"Labels": derived})) == 2
