@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import batched
 
-from cluster.model.faults import FAULTS_PER_KIND_MAX, Fault, FaultKind, safe_identifier
+from cluster.model.faults import FAULTS_PER_KIND_MAX, Fault, FaultKind, quoted_name
 from cluster.model.https.settings import PORT, REDIRECT_PORT
 from cluster.model.service import PortSpec, Service, ServiceSpec
 from dataplane.access import IPV4, Access, networks
@@ -131,7 +131,7 @@ def _wording(port: PortSpec, denied: DeniedPorts) -> tuple[str, str]:
 
 def _denials(port: PortSpec, nodes: Mapping[tuple[str, str], list[str]]) -> Iterator[Denial]:
     for (clients, command), names in nodes.items():
-        shown = ", ".join(map(safe_identifier, sorted(names)[:_NAMES_SHOWN_MAX]))
+        shown = ", ".join(map(quoted_name, sorted(names)[:_NAMES_SHOWN_MAX]))
         if len(names) > _NAMES_SHOWN_MAX:
             shown += f" and {len(names) - _NAMES_SHOWN_MAX} more nodes"
         yield Denial(port.text, clients, shown, command)

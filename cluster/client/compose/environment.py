@@ -108,6 +108,25 @@ def _value(text: str, variables: Mapping[str, str], unset: list[str]) -> str:
     return substitute(text.partition(" #")[0].rstrip(SPACES), variables, unset)
 
 
+def with_label_files(
+    service: YamlNode,
+    variables: Mapping[str, str],
+    read: Callable[[str], bytes],
+    problems: Problems,
+) -> YamlNode:
+    """Return a service whose `labels` include those of its `label_file`, which they override.
+
+    As in Compose, the files have the syntax of `env_file`. See `read_env_files` for the arguments.
+    """
+    files = service.at("label_file")
+    found = read_env_files(files, variables, read, problems)
+    if not found:
+        return service
+    listed = {name: files.with_value(value) for name, value in found.items()}
+    own = as_mapping(service.at("labels"), "=").entries()
+    return service.with_value(service.entries() | {"labels": files.with_value(listed | own)})
+
+
 def service_environment(
     service: YamlNode,
     variables: Mapping[str, str],

@@ -15,7 +15,7 @@ from cluster.client.compose.dependencies import (
     read_dependencies,
     read_pre_start,
 )
-from cluster.client.compose.environment import service_environment
+from cluster.client.compose.environment import service_environment, with_label_files
 from cluster.client.compose.fields import (
     Json,
     file_content,
@@ -141,7 +141,7 @@ def translate(
         ComposeError: With all problems that were found.
     """
     problems = Problems()
-    project = with_jobs_as_services(project, problems)
+    project = with_jobs_as_services(_with_label_files(project, read, problems), problems)
     definitions: _Definitions = {"service": {}, "network": {}, "secret": {}, "config": {}}
     stack = Stack(name, definitions=definitions)
     for key, node in _in_order(project.services, problems).items():
@@ -180,6 +180,17 @@ def translate(
         references={**project.references, **problems.references},
         file_modes={key: mode_of(path) for key, path in _file_paths(stack, project)},
     )
+
+
+def _with_label_files(
+    project: Project, read: Callable[[str], bytes], problems: Problems
+) -> Project:
+    services, jobs = dict(project.services), dict(project.jobs)
+    for section in (services, jobs):
+        for key, node in section.items():
+            with problems.collect():
+                section[key] = with_label_files(node, project.variables, read, problems)
+    return replace(project, services=services, jobs=jobs)
 
 
 def _with_container_name(spec: Json, node: YamlNode) -> Json:

@@ -12,14 +12,22 @@ import json
 from collections.abc import Iterator, Sequence
 from typing import cast
 
+from cluster.client.compose.file_modes import FILE_MODES_LABEL
 from cluster.formats.engine_api.allowlist import VISIBLE, visible
 from cluster.formats.engine_api.fields import Json, as_list, as_object
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.engine_api.port_lists import COUNT, numbers_text, printed_ranges
 from cluster.formats.engine_api.spec_differences import Difference, differences
+from cluster.model.label_names import CONTAINER_NAME_LABEL
+from cluster.model.labels import NEAR_VOLUMES_LABEL
+from cluster.model.stack.purpose import PURPOSE_LABEL
 from cluster.model.syntax.text import short_image
 
 TEXT_CHARS_MAX = 60
+_DERIVED = {("Labels", it) for it in (FILE_MODES_LABEL, NEAR_VOLUMES_LABEL, PURPOSE_LABEL)}
+"""Labels that a deployment derives from other fields. They show only if nothing else differs."""
+_NAMES = {f"Labels.{CONTAINER_NAME_LABEL}": "ContainerName"}
+"""The printed names of the Compose keys that are stored as labels."""
 
 type Place = tuple[str, ...]
 """A route of the allowlist, followed by the keys that lead to an object in its response."""
@@ -41,12 +49,15 @@ class Heading(str):
 
 def change_lines(place: Place, old: object, new: object) -> tuple[str, ...]:
     """Return a line for each difference between two JSON objects of the kind at `place`."""
-    return tuple(line for it in differences(old, new) for line in _lines(place, it))
+    found = differences(old, new)
+    shown = [it for it in found if it.path not in _DERIVED] or found
+    return tuple(line for it in shown for line in _lines(place, it))
 
 
 def _lines(place: Place, difference: Difference) -> Iterator[str]:
     old, new = difference.old, difference.new
     name = ".".join(difference.path).removeprefix("TaskTemplate.").removeprefix("ContainerSpec.")
+    name = _NAMES.get(name, name)
     place = (*place, *(key for key in difference.path if not isinstance(key, Heading)))
     is_list = all(it is None or as_list(it) is not None for it in (old, new))
     old_items, new_items = as_list(old) or [], as_list(new) or []

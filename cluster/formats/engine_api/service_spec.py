@@ -14,7 +14,11 @@ from cluster.formats.engine_api.container_spec import read_container_spec
 from cluster.formats.engine_api.fields import UINT64_MAX, Fields, Json, as_object
 from cluster.formats.engine_api.generic_resources import read_generic_reservations
 from cluster.formats.engine_api.log_driver import read_log_driver
-from cluster.formats.engine_api.node_network import find_node_network, split_networks
+from cluster.formats.engine_api.node_network import (
+    check_network_options,
+    find_node_network,
+    split_networks,
+)
 from cluster.formats.engine_api.port_lists import with_ranges, without_ranges
 from cluster.formats.engine_api.request_keys import (
     SERVICE_SPEC,
@@ -93,6 +97,7 @@ def read_service_spec(body: Json) -> ServiceSpec:
     networks, own = split_networks(task.networks, ports)
     labels = spec.text_map("Labels")
     options = msgspec.structs.replace(task.options, network=own, devices=read_devices(labels))
+    check_network_options(options)
     settings = read_settings(labels)
     check_node_bound(task, settings)
     check_shared_volumes(task, settings)

@@ -43,6 +43,7 @@ from cluster.model.errors import UnavailableError
 from cluster.model.https.acme_certificate import AcmeCertificate, Challenge, ChallengeType, Order
 from cluster.model.https.settings import REDIRECT_PORT, balancers_of, trusted_proxies_of
 from cluster.model.node import Node, NodeState
+from cluster.node.manager.acme_contact import AcmeContact
 from cluster.node.manager.acme_renewals import AcmeRenewals
 from cluster.state.changes import DeleteCertificate, PutCertificate, PutCluster
 from cluster.state.snapshot import Snapshot
@@ -66,6 +67,7 @@ TOLERATED_LOOKUP_FAILURES = 3
 Each recovery of an unreliable resolver would otherwise look like a new record, and end the backoff.
 """
 Probe = Callable[[str, Challenge], Awaitable[bool]]
+type _Action = AcmeCertificate | DeleteCertificate | control.Cleanup
 
 
 class AcmeCertificates:
@@ -118,6 +120,8 @@ class AcmeCertificates:
 
             renewals = AcmeRenewals(self._replica, self._proposer, self._clock, new_client)
             self._group.create_task(renewals.run())
+            contact = AcmeContact(self._clock, new_client)
+            self._group.create_task(contact.run(self._replica.snapshot))
             self._group.create_task(self._order(http))
             await reconcile(
                 "certificate-dns",
@@ -142,7 +146,7 @@ class AcmeCertificates:
                 cooldown_s=lambda: control.POLL_S,
             )
 
-    def _decide(self, snapshot: Snapshot) -> Sequence[AcmeCertificate | DeleteCertificate]:
+    def _decide(self, snapshot: Snapshot) -> Sequence[_Action]:
         now = self._clock()
         return [
             *control.obsolete(snapshot, now),
@@ -150,20 +154,18 @@ class AcmeCertificates:
             *control.due(snapshot, now),
         ]
 
-    async def _perform(
-        self, http: aiohttp.ClientSession, actions: Sequence[AcmeCertificate | DeleteCertificate]
-    ) -> None:
+    async def _perform(self, http: aiohttp.ClientSession, actions: Sequence[_Action]) -> None:
         # A lookup before the order reveals a record that appears while the order is failing.
         # After a failure, the other loop does the lookups.
         due = (it for it in actions if isinstance(it, AcmeCertificate))
-        first = [it for it in due if not (it.order or it.error or it.is_unresolved or it.txt_value)]
+        first = [it for it in due if not (it.order or it.error or it.is_unresolved)]
         unresolved = await self._look_up(first)
         for action in actions:
             if isinstance(action, DeleteCertificate):
                 self._refused_since.pop(action.key, None)
                 await self._proposer.propose([action])
-            elif action.txt_value and action.order is None:
-                await self._store(self._clean_up(action))
+            elif isinstance(action, control.Cleanup):
+                await self._store(self._clean_up(action.certificate))
             elif action.name not in unresolved:
                 await self._store(await self._step(http, await self._cluster_with_key(), action))
 
