@@ -96,7 +96,7 @@ def _copy_data_roots(layout: Layout, directory: Path) -> None:
     for daemon in daemons:
         os.kill(daemon, signal.SIGTERM)
     lab.wait_until("the daemons exit", lambda: not any(map(lab.parent_pid, daemons)))
-    unneeded = shutil.ignore_patterns("layer", "root", "spare-*", "run", "*.log")
+    unneeded = shutil.ignore_patterns("layer", "root", "spare-*", "run", "freezer", "*.log")
     for node in layout.nodes:
         target = directory / node.name
         shutil.copytree(layout.data_root(node), target, symlinks=True, ignore=unneeded)

@@ -65,7 +65,9 @@ def record(path: Path) -> None:
         daemon = lab.daemon_of(layout, node)
         os.kill(daemon, signal.SIGTERM)
         lab.wait_until("the daemon exits", lambda: not Path(f"/proc/{daemon}").exists())
-        unneeded = shutil.ignore_patterns("layer", "root", "spare-*", "docker", "run", "*.log")
+        unneeded = shutil.ignore_patterns(
+            "layer", "root", "spare-*", "docker", "run", "freezer", "*.log"
+        )
         shutil.copytree(layout.data_root(node), directory / "data", symlinks=True, ignore=unneeded)
         shutil.copytree(layout.images, directory / "images", symlinks=True)
         data_directory(directory / "data", VOLUME).mkdir(parents=True)
