@@ -143,7 +143,7 @@ class LogReader:
                     return None
                 file.seek(offset + start)
                 self._file = file
-                self._last_ns = HEADER.unpack_from(data, start)[1]
+                self._last_ns = int(HEADER.unpack_from(data, start)[1])
                 stack.pop_all()
                 return self._last_ns
         return None
