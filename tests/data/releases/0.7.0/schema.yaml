@@ -570,6 +570,7 @@ cluster.endpoint_records.records:
   PORTS_MAX: ['48', true, null]
   PUBLISHED_BY_HOSTNAME: ['0', true, null]
   RECORD_BYTES_MAX: ['1024', true, null]
+  _EXPANDED_RANGES_MAX: ['8', true, null]
   _KIND: ['1', true, null]
 cluster.endpoint_records.records.Phase:
   DRAINING: ['2', false, null]
@@ -588,6 +589,7 @@ cluster.endpoint_records.records._Body:
   is_guest: [bool at 13 = False, true, null]
   mode: [EndpointMode at 6, false, null]
   ports: [list(tuple(Protocol int(ge=0 le=65535) int(ge=1 le=65535)) max_length=48) at 12, false, null]
+  range_length: [int(ge=0 le=65535) at 17 = 0, true, null]
   service: [str(max_length=191) at 2, false, null]
   service_allocation: [int(ge=0) at 5, false, null]
   service_name: [str(max_length=191) at 3, false, null]
@@ -628,8 +630,14 @@ cluster.formats.local_cluster._File:
   published_port_min: [int, true, null]
   shared: [vartuple(str), true, null]
   workers: [int, false, null]
+cluster.formats.volumes.record.Action:
+  CREATE: ['1', false, null]
+  DELETE: ['4', false, null]
+  PATCH: ['3', false, null]
+  REPLACE: ['2', false, null]
 cluster.formats.volumes.record.Record:
-  atime_ns: [int at 4, false, null]
+  action: [Action at 11, false, null]
+  atime_ns: [int | none at 4, false, null]
   attributes: [dict(str str) at 6, false, null]
   gid: [int at 3, false, null]
   hard_link: [str at 9 = '', false, null]
@@ -1182,6 +1190,7 @@ cluster.model.node.Availability:
 cluster.model.node.Condition:
   CONNTRACK_PRESSURE: ['''ConntrackPressure''', false, null]
   DISK_PRESSURE: ['''DiskPressure''', false, null]
+  MEMORY_PRESSURE: ['''MemoryPressure''', false, null]
   NEIGHBOR_PRESSURE: ['''NeighborPressure''', false, null]
 cluster.model.node.Feature:
   CLEAR_NETWORKS: ['''clear-networks''', false, null]
@@ -1261,6 +1270,34 @@ cluster.model.node.Role:
   WORKER: ['''worker''', false, null]
 cluster.model.protocol_level:
   LEVEL: ['4', true, null]
+cluster.model.restore.Restore:
+  copies: [vartuple(RestoredCopy), false, 0]
+  error: [str, true, 0]
+  id: [str, false, 0]
+  pending: [vartuple(int), true, 0]
+  phase: [RestorePhase, true, 0]
+  stack: [str, false, 0]
+  stages: [vartuple(vartuple(str)), false, 0]
+  started_stages: [int, true, 0]
+  suffix: [str, false, 0]
+  updated_at: [float, false, 0]
+cluster.model.restore.RestorePhase:
+  ABORTED: ['''aborted''', false, null]
+  DONE: ['''done''', false, null]
+  INSTALLING: ['''installing''', false, null]
+  STAGING: ['''staging''', false, null]
+  STARTING: ['''starting''', false, null]
+  STOPPING: ['''stopping''', false, null]
+cluster.model.restore.RestoredCopy:
+  bindings: [vartuple(VolumeBinding), false, 0]
+  host_path: [str, true, 0]
+  is_nested: [bool, true, 0]
+  labels: [dict(str str), true, 0]
+  node: [str, false, 0]
+  number: [int, false, 0]
+  replaces: [vartuple(str), true, 0]
+  resolved_path: [str, true, 0]
+  volume: [str, false, 0]
 cluster.model.secret_config.FileKind:
   CONFIG: ['''config''', false, null]
   SECRET: ['''secret''', false, null]
@@ -1312,6 +1349,7 @@ cluster.model.service.Platform:
   os: [str, true, 0]
 cluster.model.service.PortSpec:
   access: [Access, true, 0]
+  count: [int, true, 4]
   mode: [PublishMode, true, 0]
   name: [str, true, 0]
   protocol: [str, false, 0]
@@ -1499,6 +1537,7 @@ cluster.model.task.Reason:
   CONSTRAINTS: ['''constraints''', false, null]
   DISK_FULL: ['''disk-full''', false, null]
   EXITED: ['''exited''', false, null]
+  HOST_OUT_OF_MEMORY: ['''host-out-of-memory''', false, null]
   IMAGE: ['''image''', false, null]
   NONE: ['''''', false, null]
   NOT_EXECUTABLE: ['''not-executable''', false, null]
@@ -1592,6 +1631,7 @@ cluster.model.task_data.TaskData:
   is_on_network: [bool = False, true, 0]
   volumes: [vartuple(tuple(str str)) = (), true, 0]
 cluster.model.volume.VolumeBinding:
+  exported_at: [float, true, 4]
   exported_hostnames: [vartuple(tuple(str str)), true, 3]
   hostname: [str, true, 3]
   image: [str, true, 3]
@@ -1695,6 +1735,12 @@ cluster.state.changes.AdvanceMove:
   exported_hostnames: [vartuple(tuple(str str)), true, 3]
   id: [str, false, 0]
   step: [MoveStep, false, 0]
+cluster.state.changes.AdvanceRestore:
+  error: [str, true, 0]
+  id: [str, false, 0]
+  number: [int, true, 0]
+  step: [RestoreStep, false, 0]
+  timestamp: [float, true, 0]
 cluster.state.changes.AllocateNetwork:
   gateway: [str, false, 0]
   id: [str, false, 0]
@@ -1723,6 +1769,8 @@ cluster.state.changes.AttachTask:
   id: [str, false, 0]
 cluster.state.changes.BeginMove:
   move: [VolumeMove, false, 0]
+cluster.state.changes.BeginRestore:
+  restore: [Restore, false, 0]
 cluster.state.changes.BeginRun:
   after: [int, false, 0]
   attachments: [vartuple(Attachment), true, 0]
@@ -1733,12 +1781,14 @@ cluster.state.changes.BeginRun:
   timestamp: [float, false, 0]
 cluster.state.changes.CHANGES:
   AdvanceMove: ['27', false, null]
+  AdvanceRestore: ['48', false, null]
   AllocateNetwork: ['9', false, null]
   AllocateService: ['10', false, null]
   AllocateTask: ['11', false, null]
   AssignTask: ['12', false, null]
   AttachTask: ['31', false, null]
   BeginMove: ['26', false, null]
+  BeginRestore: ['47', false, null]
   BeginRun: ['35', false, null]
   ChangeContainer: ['33', false, null]
   ConnectTask: ['30', false, null]
@@ -1764,6 +1814,7 @@ cluster.state.changes.CHANGES:
   PutService: ['5', false, null]
   PutTask: ['7', false, null]
   PutVolumeBinding: ['24', false, null]
+  RecordExport: ['49', false, null]
   RelabelFile: ['20', false, null]
   ReleaseVolume: ['25', false, null]
   ReportStatus: ['14', false, null]
@@ -1854,6 +1905,10 @@ cluster.state.changes.PutTask:
   task: [Task, false, 0]
 cluster.state.changes.PutVolumeBinding:
   binding: [VolumeBinding, false, 0]
+cluster.state.changes.RecordExport:
+  exported_at: [float, false, 0]
+  node: [str, false, 0]
+  volume: [str, false, 0]
 cluster.state.changes.RelabelFile:
   expect: [int | none, true, 0]
   id: [str, false, 0]
@@ -1872,6 +1927,15 @@ cluster.state.changes.ReportStatus:
 cluster.state.changes.RequestRun:
   after: [int, false, 0]
   id: [str, false, 0]
+cluster.state.changes.RestoreStep:
+  ABORT: ['''abort''', false, null]
+  CLEAN: ['''clean''', false, null]
+  COMMIT: ['''commit''', false, null]
+  CONFIRM_STOP: ['''confirm-stop''', false, null]
+  FAIL: ['''fail''', false, null]
+  INSTALL: ['''install''', false, null]
+  RENEW: ['''renew''', false, null]
+  START: ['''start''', false, null]
 cluster.state.changes.RollBackService:
   expect: [UpdateStatus | none, false, 0]
   id: [str, false, 0]
@@ -1934,6 +1998,7 @@ cluster.state.snapshot.Snapshot:
   nodes: [dict(str Node), true, 0]
   released_vips: [vartuple(ReleasedVip), true, 4]
   removed: [dict(str RemovedNode), true, 0]
+  restores: [dict(str Restore), true, 4]
   services: [dict(str Service), true, 0]
   specs_version: [int, true, 3]
   stale_copies: [dict(str dict(str str)), true, 0]
