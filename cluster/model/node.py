@@ -224,7 +224,9 @@ SCTP_NEEDS = "SCTP requires a daemon that runs as root, and the sctp kernel modu
 
 def go_architecture(machine: str) -> str:
     """Convert an architecture from `uname -m` to Docker's name, such as `x86_64` to `amd64`."""
-    return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)
+    if machine.startswith("armv"):
+        return "arm"
+    return {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}.get(machine, machine)
 
 
 @dataclass(frozen=True, slots=True)

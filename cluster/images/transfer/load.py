@@ -54,8 +54,7 @@ class StagedImage:
 
 def own_architecture() -> str:
     """Return the architecture of the images that this host runs, such as `amd64`."""
-    machine = os.uname().machine
-    return "arm" if machine.startswith("armv") else go_architecture(machine)
+    return go_architecture(os.uname().machine)
 
 
 def stage_stored_layers(
