@@ -39,6 +39,7 @@ INFERRED = {
     "service ps web": "shop_web",
     "service rebalance web": "shop_web",
     "service run web true": "shop_web",
+    "stack export": "shop",
     "stack history": "shop",
     "stack logs": "shop",
     "stack ps": "shop",
@@ -56,6 +57,7 @@ DESTRUCTIVE = (
 )
 OTHER = {
     "stack deploy NAME": "its options select the files, from which the others infer",
+    "stack restore NAME": "required, because the command overwrites data",
     "stats STACK": "a filter, without which the whole cluster is shown",
     "task inspect NAMES": "only IDs",
 }
