@@ -91,7 +91,7 @@ def site(layout, tmp_path_factory):
 
 def test_damaged_or_unconfirmed_restore_changes_nothing(site):
     def state():
-        return site.run("stack ps -q shop"), site.run("volume ls")
+        return site.run("stack ps -q shop"), site.run("volume ls --format {{.Name}},{{.Node}},{{.Status}}")
 
     before, archive = state(), site.archive
     for damaged in (archive[:-1500], archive.replace(b"exported\0", b"exporteD\0"), b"x" * 2000):
