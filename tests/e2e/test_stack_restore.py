@@ -1,16 +1,10 @@
 """`stack restore` serves its four cases, on real daemons."""
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
-from cluster.formats.local_cluster import Layout
 from cluster.local.control import ControlRequest, send_request
-from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import api_of, states, wait_until
-from tests.e2e.node_control import hivewire
+from tests.e2e.stack_site import Site
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS)
@@ -38,30 +32,7 @@ volumes: {data: {}, files: {}}
 """
 
 
-class Site:
-    def __init__(self, layout: Layout, directory: Path) -> None:
-        self.layout = layout
-        self.file = directory / "compose.yaml"
-        self.file.write_text(COMPOSE)
-
-    def run(self, command, *more, code=0):
-        return hivewire(self.layout, "m1", command, *more, code=code)
-
-    def pipe(self, command, data=b"", code=0):
-        host = f"unix://{self.layout.socket(self.layout.node('m1'))}"
-        program = [sys.executable, "-m", "cluster.cli.main", "-H", host, *command.split()]
-        result = subprocess.run(
-            program, input=data, capture_output=True, check=False, start_new_session=True
-        )
-        assert result.returncode == code, (result.stdout[-2000:], result.stderr)
-        return result.stdout + result.stderr if "restore" in command else result.stdout
-
-    def deploy(self, stack):
-        return self.run(f"stack deploy -c {self.file} {stack}")
-
-    def data(self, node, volume):
-        return data_directory(self.layout.data_root(self.layout.node(node)), volume)
-
+class Shop(Site):
     def write(self, value):
         for node, volume in (("w1", "shop_data"), ("m1", "shop_files")):
             wait_until("the task has started", (self.data(node, volume) / "starts").exists)
@@ -80,7 +51,7 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(layout, tmp_path_factory):
-    made = Site(layout, tmp_path_factory.mktemp("site"))
+    made = Shop(layout, tmp_path_factory.mktemp("site"), COMPOSE)
     made.run("node update --label-add db=yes w1")
     made.deploy("shop")
     made.write("exported")
@@ -91,7 +62,9 @@ def site(layout, tmp_path_factory):
 
 def test_damaged_or_unconfirmed_restore_changes_nothing(site):
     def state():
-        return site.run("stack ps -q shop"), site.run("volume ls --format {{.Name}},{{.Node}},{{.Status}}")
+        return site.run("stack ps -q shop"), site.run(
+            "volume ls --format {{.Name}},{{.Node}},{{.Status}}"
+        )
 
     before, archive = state(), site.archive
     for damaged in (archive[:-1500], archive.replace(b"exported\0", b"exporteD\0"), b"x" * 2000):

@@ -15,7 +15,7 @@ from cluster.volumes.catalog import data_directory
 from deploy.demo.registry.server import running_registry, write_registries_conf
 from tests.e2e.lab import api_of, local_cluster, short_directory, states, wait_until
 from tests.e2e.node_control import hivewire, stopped
-from tests.e2e.test_stack_restore import Site
+from tests.e2e.stack_site import Site
 from tests.simulation.scenarios.backups import back_up
 from tests.support.clusters.local import LocalCluster
 
@@ -34,9 +34,7 @@ volumes: {data: {}}
 @contextmanager
 def new_site(directory: Path, workers: int) -> Generator[Site]:
     with local_cluster(short_directory(), 1, workers, is_host_writable=True) as layout:
-        site = Site(layout, directory)
-        site.file.write_text(COMPOSE.replace("HOST", str(directory / "host")))
-        yield site
+        yield Site(layout, directory, COMPOSE.replace("HOST", str(directory / "host")))
 
 
 def load(site, tag):
