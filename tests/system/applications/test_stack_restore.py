@@ -58,6 +58,17 @@ def assert_started_with_export(site, node):
     assert "".join(starts.read_text().split()) == "oneexportedexported"
 
 
+def kill_client_after_commit(layout, archive):
+    socket = f"unix://{layout.socket(layout.node('m1'))}"
+    line = [sys.executable, "-um", "cluster.cli.main", "-H", socket, "stack", "restore"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen([*line, "-f", "shop"], stdin=pipe, stdout=pipe) as client:
+        client.stdin.write(archive)
+        client.stdin.close()
+        assert any(b"archive is verified" in it for it in client.stdout)
+        client.kill()
+
+
 @pytest.fixture(autouse=True)
 def registry(tmp_path, monkeypatch):
     with running_registry() as running:
@@ -80,14 +91,7 @@ def test_data_and_image_return_after_crashes_and_in_new_clusters(tmp_path):
         site.run("service update --image app:1 shop_db")
         write(site, "w1", "later")
 
-        socket = f"unix://{layout.socket(layout.node('m1'))}"
-        line = [sys.executable, "-um", "cluster.cli.main", "-H", socket, "stack", "restore"]
-        pipe = subprocess.PIPE
-        with subprocess.Popen([*line, "-f", "shop"], stdin=pipe, stdout=pipe) as client:
-            client.stdin.write(archive)
-            client.stdin.close()
-            assert any(b"archive is verified" in it for it in client.stdout)
-            client.kill()
+        kill_client_after_commit(layout, archive)
         with stopped(layout, "w1"), stopped(layout, "m1"):
             assert (host / "value").read_text() == "later\n"
         assert_started_with_export(site, "w1")
