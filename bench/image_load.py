@@ -6,32 +6,29 @@ overlay2. Requires root and the prerequisites of `make test-applications`.
 """
 
 import random
-import resource
-import statistics
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.reporting.output import print_line, ratio
-from bench.support.processes import cpu_by_namespace_s, pid_namespace
+from bench.reporting.output import print_line
+from bench.support.command_cost import Command, compare_cpu
 from cluster.images.transfer.load import own_architecture
 from deploy.demo.registry.packing import Blob, Entry, archive
-from tests.support.clusters.base import HIVEWIRE, run
+from tests.support.clusters.base import HIVEWIRE
 from tests.support.docker_engine import DockerEngine, recent_docker
 from tests.support.image_archives import json_entry
-from tests.system.applications.lab import Node, running_lab
+from tests.system.applications.lab import running_lab
 
-ROUNDS = 5
 LAYER_BYTES = 256 << 20
 
 
 def main() -> None:
-    """Print the median CPU seconds of both sides, for a random layer and one of real programs."""
+    """Print the median CPU time of both sides, for a random layer and one of real programs."""
     root = recent_docker()
     programs = [it for it in sorted(root.glob("usr/*bin/*")) if not it.is_symlink()]
     layers = {
-        "image_load_cpu_s": [Entry("data", random.Random(0).randbytes(LAYER_BYTES))],  # noqa: S311
-        "image_load_programs_cpu_s": [Entry(it.name, it.read_bytes()) for it in programs],
+        "image_load_cpu_ms": [Entry("data", random.Random(0).randbytes(LAYER_BYTES))],  # noqa: S311
+        "image_load_programs_cpu_ms": [Entry(it.name, it.read_bytes()) for it in programs],
     }
     with running_lab(workers=0) as lab, tempfile.TemporaryDirectory() as directory:
         node, source = lab["m1"], Path(directory, "image.tar")
@@ -41,14 +38,18 @@ def main() -> None:
             "--bridge none --iptables=false"
         )
         print_line(engine.docker("info --format 'dockerd {{.ServerVersion}}, {{.Driver}}'"))
-        ours = (str(HIVEWIRE), "-H", f"unix://{node.socket}")
-        theirs = (f"{root}/usr/bin/docker", "-H", f"unix://{node.path('/run/docker.sock')}")
+        clients = (
+            f"{HIVEWIRE} -H unix://{node.socket}",
+            f"{root}/usr/bin/docker -H unix://{node.path('/run/docker.sock')}",
+        )
+        ours, theirs = (
+            Command(f"{client} image load -i {source}", [node], undo=f"{client} image rm app:1")
+            for client in clients
+        )
         for metric, entries in layers.items():
             source.write_bytes(_image(entries))
-            rounds = [[_cpu_s(node, it, source) for it in (ours, theirs)] for _ in range(ROUNDS)]
-            shown = ", ".join(f"{own:.2f} s against {peer:.2f} s" for own, peer in rounds)
-            print_line(f"{source.stat().st_size >> 20} MiB: {shown}")
-            ratio(metric, *map(statistics.median, zip(*rounds, strict=True)))
+            print_line(f"{source.stat().st_size >> 20} MiB")
+            compare_cpu(metric, ours, theirs)
 
 
 def _image(entries: Sequence[Entry]) -> bytes:
@@ -59,18 +60,3 @@ def _image(entries: Sequence[Entry]) -> bytes:
     index = [{"Config": "config.json", "RepoTags": ["app:1"], "Layers": ["layer.tar"]}]
     documents = [json_entry("config.json", config), json_entry("manifest.json", index)]
     return archive([Entry("layer.tar", layer.content), *documents])
-
-
-def _cpu_s(node: Node, client: Sequence[str], source: Path) -> float:
-    """Load and remove the image, and return the CPU time of the load."""
-
-    def total_s() -> float:
-        clients = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return clients.ru_utime + clients.ru_stime + cpu_by_namespace_s()[pid_namespace(node.pid)]
-
-    node.sync()
-    begin_s = total_s()
-    run(*client, "image", "load", "--input", source)
-    spent_s = total_s() - begin_s
-    run(*client, "image", "rm", "app:1")
-    return spent_s

@@ -101,11 +101,15 @@ class DockerEngine:
         """Run the Docker CLI against this Engine, and return its output."""
         return self._run(f"docker --host unix:///run/docker.sock {arguments}")
 
-    def serve(self, name: str, options: str = "") -> None:
-        """Run a container with `/busybox` that answers HTTP requests on port 80 with its name."""
+    def import_busybox(self) -> None:
+        """Provide the image `busybox`, whose only file is `/busybox`."""
         if not self.docker("images --quiet busybox"):
             self._run(f"cd {_ROOT}; cp $(command -v busybox) .; tar -cf image.tar busybox")
             self.docker(f"import {_ROOT}/image.tar busybox")
+
+    def serve(self, name: str, options: str = "") -> None:
+        """Run a container with `/busybox` that answers HTTP requests on port 80 with its name."""
+        self.import_busybox()
         script = f"echo {name} >index.html; exec /busybox httpd -f"
         self.docker(
             f"run --detach --name {name} --stop-signal KILL {options} "
