@@ -32,6 +32,7 @@ _ACCEPT = {
     "application/vnd.docker.distribution.manifest.list.v2+json, "
     "application/vnd.docker.distribution.manifest.v2+json"
 }
+_SCHEMA_1 = "application/vnd.docker.distribution.manifest.v1+"
 _SHA256 = "sha256:"
 
 type _Send = Callable[[Reply], Awaitable[None]]
@@ -199,6 +200,12 @@ async def _get_manifest(version: str, transport: Transport) -> Done:
     request = await _manifest_request(transport, "GET", version, _ACCEPT)
     async with transport.open(request) as response:
         content = await read_document(response)
+    if response.headers.get("Content-Type", "").startswith(_SCHEMA_1):
+        raise RequestError(
+            Cause.OTHER,
+            "the image has a manifest of schema 1, which Docker has removed too: use a newer tag, "
+            "or build the image and push it again",
+        )
     digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
     if version.startswith(_SHA256) and digest != version:  # then a mirror is given up
         raise RequestError(Cause.OTHER, f"the manifest {version} does not match its digest")

@@ -17,6 +17,8 @@ BACKOFF_S = (0.25, 0.5, 1.0, 2.0)
 """The delays before the retries of a request that makes no progress."""
 WAIT_S_MAX = 8.0
 """Limit on the sum of those delays. A longer `Retry-After` is reported instead of awaited."""
+TOKEN_LIFETIME_S = 60.0
+"""The lifetime of a token that states none, as in the specification."""
 _TRANSIENT = (408, 429, 500, 502, 503, 504, *range(520, 525))
 """The statuses that are worth a retry. The last ones are Cloudflare's."""
 _CAUSES = {
@@ -74,6 +76,7 @@ class _Errors(msgspec.Struct):
 class _Token(msgspec.Struct):
     token: str | None = None
     access_token: str | None = None
+    expires_in: float | str | None = None
 
 
 def read_error_untrusted(status: int, headers: Mapping[str, str], body: bytes) -> RequestError:
@@ -121,10 +124,11 @@ def read_challenges_untrusted(header: str) -> dict[str, dict[str, str]]:
     return challenges
 
 
-def read_token_untrusted(body: bytes) -> str:
-    """Return the bearer token in a token server's response, or raise `RequestError`."""
+def read_token_untrusted(body: bytes) -> tuple[str, float]:
+    """Return a token server's bearer token and its lifetime in seconds, or raise `RequestError`."""
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):
         found = msgspec.json.decode(body, type=_Token)
         if re.fullmatch(r"[!-~]+", token := found.token or found.access_token or ""):
-            return token
+            stated_s = found.expires_in if isinstance(found.expires_in, float) else 0
+            return token, stated_s if stated_s > 0 else TOKEN_LIFETIME_S
     raise RequestError(Cause.OTHER, "invalid response of the token server: expected a token")

@@ -20,13 +20,15 @@ type Table = dict[str, Any]
 """A `[[registry]]` table. It is validated only if it applies to an image."""
 
 
-class _Mirror(msgspec.Struct, rename="kebab", forbid_unknown_fields=True):
+class _Mirror(msgspec.Struct, rename="kebab"):
     location: str
     insecure: bool = False
     pull_from_mirror: Literal["", "all", "digest-only", "tag-only"] = ""
 
 
-class _Registry(msgspec.Struct, rename="kebab", forbid_unknown_fields=True):
+class _Registry(msgspec.Struct, rename="kebab"):
+    """Podman shares the file, and also ignores the keys that it does not know."""
+
     prefix: str = ""
     location: str = ""
     insecure: bool = False
@@ -75,14 +77,14 @@ def endpoints(tables: Mapping[str, Table], name: Reference, purpose: Purpose) ->
     """Return the mirrors of an image, followed by its registry.
 
     Raises:
-        ImageError: If the registry is blocked, or has a setting that is invalid or unknown.
+        ImageError: If the registry is blocked, or has an invalid setting.
     """
     text = name.domain if purpose is Purpose.LOGIN else str(name.pinned)
     prefix = max((it for it in tables if _matched(it, text)), key=len, default="")
     try:
         registry = msgspec.convert(tables.get(prefix, {}), _Registry)
     except msgspec.ValidationError as error:
-        raise ImageError(f"unsupported setting for {prefix} in registries.conf: {error}") from None
+        raise ImageError(f"invalid setting for {prefix} in registries.conf: {error}") from None
     if registry.blocked:
         raise ImageError(f"registry {prefix} is blocked in registries.conf")
 

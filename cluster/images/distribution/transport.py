@@ -1,13 +1,15 @@
 """Sends HTTP requests to one registry or mirror: TLS, proxies, authentication and redirects.
 
-Invariants: a token goes only to the endpoint's own origin. A login goes only to the registry that
-it belongs to, and to the token server which that registry names.
+Invariants: a token goes only to the origin that asked for it. A login goes only to the registry
+that it belongs to, and to the token server which that registry names. The target of a redirect
+gets an anonymous token, as in containerd.
 
 Source: the token authentication and OAuth 2 specifications of github.com/distribution/distribution.
 """
 
 import asyncio
 import base64
+import math
 import os
 import ssl
 from collections.abc import AsyncGenerator, Generator, Mapping
@@ -15,6 +17,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from http import HTTPStatus
+from typing import NamedTuple
 
 import aiohttp
 from yarl import URL
@@ -32,6 +35,10 @@ from cluster.images.distribution.responses import (
 from dataplane.memfd import memfd_create
 
 REDIRECTS_MAX = 10
+_LOGINS_MAX = 3
+"""Maximum number of origins whose challenges are answered for one request."""
+_TOKEN_USE = 0.9
+"""The part of its lifetime in which a token is used. Not every registry challenges an old one."""
 _REDIRECTS = (301, 302, 303, 307, 308)
 _DOCUMENT_BYTES_MAX = MESSAGE_BYTES_MAX // 2
 _ERROR_BYTES_MAX = 64 * 1024
@@ -50,6 +57,28 @@ class Request:
     """Whether it carries a blob. The caller then limits the time."""
 
 
+class _Origin(NamedTuple):
+    """An origin as in RFC 6454. Unlike yarl's, it ignores case and a default port."""
+
+    scheme: str
+    host: str
+    port: int | None
+
+    @classmethod
+    def of(cls, url: URL) -> _Origin:
+        return cls(url.scheme, (url.raw_host or "").lower(), url.port)
+
+
+@dataclass(frozen=True, slots=True)
+class _Authorization:
+    """The `Authorization` header for one origin."""
+
+    header: str
+    challenge: Mapping[str, str] = field(default_factory=dict)
+    """The parameters with which to request a new token."""
+    renew_at: float = math.inf
+
+
 class Transport:
     """The connection to one endpoint. Methods raise `RequestError`."""
 
@@ -61,8 +90,8 @@ class Transport:
         is_own = registry_domain(domain) == registry_domain(settings.target.reference.domain)
         self._credentials = settings.target.credentials if is_own else Credentials()
         self._host = _HUB_HOST if domain == HUB else domain
-        self._origin: URL | None = None
-        self._authorization = ""
+        self._base: URL | None = None
+        self._authorizations: dict[_Origin, _Authorization] = {}
         self._has_responded = False
         self._is_plain = False
         """Whether the endpoint is insecure, and has responded only without TLS."""
@@ -80,27 +109,35 @@ class Transport:
         """Return the URL of a path below /v2/. The first call finds the scheme, and logs in."""
         if self._key_error:
             raise RequestError(Cause.OTHER, self._key_error)
-        if self._origin is None:
-            self._origin = await self._find_origin()
-        return self._origin.with_path(f"/v2/{path}")
+        if self._base is None:
+            self._base = await self._find_base()
+        return self._base.with_path(f"/v2/{path}")
 
     @asynccontextmanager
     async def open(self, request: Request) -> AsyncGenerator[aiohttp.ClientResponse]:
-        """Yield the successful response to a request. An expired token is replaced once."""
-        for is_last in (False, True):
-            async with self._follow(request, self._origin, self._authorization) as response:
-                is_own = response.url.origin() == self._origin
+        """Yield the successful response to a request. Each origin may challenge it once."""
+        assert self._base is not None  # noqa: S101  (the request's URL comes from `url`)
+        own, answered = _Origin.of(self._base), set[_Origin]()
+        for origin, old in list(self._authorizations.items()):
+            if old.renew_at <= asyncio.get_running_loop().time():
+                await self._request_token(origin, old.challenge, is_own=origin == own)
+        while True:
+            async with self._follow(request, self._authorizations) as response:
                 if response.status < HTTPStatus.MULTIPLE_CHOICES:
                     yield response
                     return
-                error = await _error_of(response)
-            if not is_own and error.cause is not Cause.LIMITED:  # a CDN does not judge logins
-                text = f"{response.url.host} responded with HTTP status {response.status}"
-                raise RequestError(Cause.OTHER, text, error.retry_after_s)
-            if error.cause is not Cause.UNAUTHORIZED or is_last or not await self._log_in(response):
-                raise error
+                error, origin = await _error_of(response), _Origin.of(response.url)
+            is_new = origin not in answered and len(answered) < _LOGINS_MAX
+            if error.cause is Cause.UNAUTHORIZED and is_new:
+                answered.add(origin)
+                if await self._log_in(response, _challenges_of(response), is_own=origin == own):
+                    continue
+            if request.is_transfer and origin != own and error.cause is not Cause.LIMITED:
+                text = f"{origin.host} responded with HTTP status {response.status}"
+                raise RequestError(Cause.OTHER, text, error.retry_after_s)  # a CDN judges no login
+            raise error
 
-    async def _find_origin(self) -> URL:
+    async def _find_base(self) -> URL:
         with _translated(self._host, is_retried=False):
             secure, plain = URL(f"https://{self._host}"), URL(f"http://{self._host}")
         if not self._is_plain:
@@ -115,76 +152,97 @@ class Transport:
         finally:
             self._is_plain = self._has_responded
 
-    async def _ping(self, origin: URL) -> URL:
+    async def _ping(self, base: URL) -> URL:
         """Answer the challenge of /v2/. Without a login, some registries hide a private image."""
-        async with self._follow(Request("GET", origin.with_path("/v2/")), origin, "") as response:
+        async with self._follow(Request("GET", base.with_path("/v2/")), {}) as response:
             error = await _error_of(response)
-        if error.cause is Cause.UNAUTHORIZED:
-            await self._log_in(response)
+        if error.cause is Cause.UNAUTHORIZED and _Origin.of(response.url) == _Origin.of(base):
+            challenges = _challenges_of(response)
+            challenges.get("bearer", {}).pop("scope", None)  # GHCR's is a placeholder
+            await self._log_in(response, challenges, is_own=True)
         elif error.retry_after_s is not None:
             raise error
-        return origin
+        return base
 
-    async def _log_in(self, rejection: aiohttp.ClientResponse) -> bool:
+    async def _log_in(
+        self,
+        rejection: aiohttp.ClientResponse,
+        challenges: Mapping[str, Mapping[str, str]],
+        *,
+        is_own: bool,
+    ) -> bool:
         """Answer a challenge, and return whether a request is worth another attempt."""
-        header = ", ".join(rejection.headers.getall("WWW-Authenticate", ()))
-        challenges, login = read_challenges_untrusted(header), self._credentials
-        if "bearer" in challenges:
-            if challenges["bearer"].get("error") == "insufficient_scope" and self._authorization:
-                return False
-            token = login.registrytoken or await self._request_token(challenges["bearer"])
-            self._authorization = f"Bearer {token}"
+        origin, login = _Origin.of(rejection.url), self._credentials if is_own else Credentials()
+        if "bearer" in challenges and login.registrytoken:
+            answer = _Authorization(f"Bearer {login.registrytoken}")
+        elif "realm" in challenges.get("bearer", {}):
+            await self._request_token(origin, challenges["bearer"], is_own=is_own)
             return True
-        if "basic" in challenges and login.username and not self._authorization:
-            self._authorization = _basic(login)
-            return True
-        return False
+        elif "basic" in challenges and login.username:
+            answer = _basic(login)
+        else:
+            return False
+        self._authorizations[origin] = answer
+        return answer.header != rejection.request_info.headers.get("Authorization")
 
-    async def _request_token(self, challenge: Mapping[str, str]) -> str:
-        login, purpose = self._credentials, self._settings.target.purpose
-        with _translated(self._host, is_retried=False):
-            realm = URL(challenge.get("realm", ""))
-            origin = realm.origin()
+    async def _request_token(
+        self, origin: _Origin, challenge: Mapping[str, str], *, is_own: bool
+    ) -> None:
+        """Get a new bearer token for an origin."""
+        login = self._credentials if is_own else Credentials()
+        with _translated(origin.host, is_retried=False):
+            realm = URL(challenge["realm"])
+            server = realm.origin()
         if login and realm.scheme != "https" and not self.endpoint.is_insecure:
             raise RequestError(
                 Cause.OTHER,
-                f"refusing to send the login to the token server {origin} without TLS. To allow "
+                f"refusing to send the login to the token server {server} without TLS. To allow "
                 "it, set `insecure = true` for the registry in registries.conf",
             )
         fields = {"service": challenge["service"]} if "service" in challenge else {}
-        if purpose is not Purpose.LOGIN:
-            actions = "pull" if purpose is Purpose.PULL else "pull,push"
-            fields["scope"] = f"repository:{self.endpoint.reference.path}:{actions}"
-        authorization = ""
+        scopes = self._scopes(challenge.get("scope", "").split(), is_own=is_own)
         if login.identitytoken:
+            fields |= {"scope": " ".join(scopes)} if scopes else {}
             grant = {"grant_type": "refresh_token", "refresh_token": login.identitytoken}
             request = Request("POST", realm, body={**fields, **grant, "client_id": "hivewire"})
-        elif login.username:
-            request = Request("GET", realm.update_query({**fields, "account": login.username}))
-            authorization = _basic(login)
         else:
-            request = Request("GET", realm.update_query(fields))
-        async with self._follow(request, origin, authorization) as response:
-            if response.status == HTTPStatus.OK:
-                return read_token_untrusted(await read_document(response))
-            error = await _error_of(response)
-        if login.identitytoken and error.status == HTTPStatus.BAD_REQUEST:  # RFC 6749, 5.2
-            error.cause = Cause.UNAUTHORIZED
-        raise error
+            fields |= {"account": login.username} if login.username else {}
+            request = Request("GET", realm.update_query(fields).extend_query(scope=scopes))
+        has_password = login.username and not login.identitytoken
+        authorizations = {_Origin.of(realm): _basic(login)} if has_password else {}
+        requested_at = asyncio.get_running_loop().time()
+        async with self._follow(request, authorizations) as response:
+            if response.status != HTTPStatus.OK:
+                error = await _error_of(response)
+                if login.identitytoken and error.status == HTTPStatus.BAD_REQUEST:  # RFC 6749, 5.2
+                    error.cause = Cause.UNAUTHORIZED
+                raise error
+            token, lifetime_s = read_token_untrusted(await read_document(response))
+        renew_at = requested_at + lifetime_s * _TOKEN_USE
+        self._authorizations[origin] = _Authorization(f"Bearer {token}", challenge, renew_at)
+
+    def _scopes(self, challenged: list[str], *, is_own: bool) -> list[str]:
+        """Return the scopes of a token. A reverse proxy may give the repository another name."""
+        purpose = self._settings.target.purpose
+        if purpose is Purpose.LOGIN or not is_own:
+            return challenged
+        resource = f"repository:{self.endpoint.reference.path}:"
+        actions = "pull" if purpose is Purpose.PULL else "pull,push"
+        return [resource + actions, *(it for it in challenged if not it.startswith(resource))]
 
     @asynccontextmanager
     async def _follow(
-        self, request: Request, origin: URL | None, authorization: str
+        self, request: Request, authorizations: Mapping[_Origin, _Authorization]
     ) -> AsyncGenerator[aiohttp.ClientResponse]:
-        """Yield the response after any redirects. Only `origin` gets the `authorization`."""
+        """Yield the response after any redirects. Each origin gets only its own authorization."""
         target = self._settings.target
         for _ in range(REDIRECTS_MAX):
             limit_s = target.response_s if self._has_responded else target.first_response_s
             with _translated(request.url.host or "", is_retried=self._has_responded):
-                is_own = request.url.origin() == origin
+                origin = _Origin.of(request.url)
                 async with (
                     asyncio.timeout(None if request.is_transfer else limit_s) as timeout,
-                    self._send(request, authorization if is_own else "") as response,
+                    self._send(request, authorizations.get(origin)) as response,
                 ):
                     self._has_responded = True
                     if not request.is_transfer:
@@ -193,13 +251,13 @@ class Transport:
                         yield response
                         return
                     request = replace(request, url=location_of(response))
-                    if isinstance(request.body, dict) and request.url.origin() != origin:
+                    if isinstance(request.body, dict) and _Origin.of(request.url) != origin:
                         raise RequestError(Cause.OTHER, "the token server redirects to another")
         raise RequestError(Cause.OTHER, f"stopped after {REDIRECTS_MAX} redirects")
 
     @asynccontextmanager
     async def _send(
-        self, request: Request, authorization: str
+        self, request: Request, authorization: _Authorization | None
     ) -> AsyncGenerator[aiohttp.ClientResponse]:
         url = request.url
         proxy = proxy_for(self._settings.proxies, url.scheme, url.host or "", url.port or 0)
@@ -211,7 +269,7 @@ class Transport:
             url,
             headers={
                 **request.headers,
-                **({"Authorization": authorization} if authorization else {}),
+                **({"Authorization": authorization.header} if authorization else {}),
             },
             data=request.body,
             allow_redirects=False,
@@ -267,8 +325,13 @@ async def _error_of(response: aiohttp.ClientResponse) -> RequestError:
     return read_error_untrusted(response.status, response.headers, body)
 
 
-def _basic(login: Credentials) -> str:
-    return f"Basic {base64.b64encode(f'{login.username}:{login.password}'.encode()).decode()}"
+def _challenges_of(response: aiohttp.ClientResponse) -> dict[str, dict[str, str]]:
+    return read_challenges_untrusted(", ".join(response.headers.getall("WWW-Authenticate", ())))
+
+
+def _basic(login: Credentials) -> _Authorization:
+    pair = base64.b64encode(f"{login.username}:{login.password}".encode())
+    return _Authorization(f"Basic {pair.decode()}")
 
 
 @contextmanager

@@ -46,7 +46,11 @@ location = "blocked.test"
 blocked = true
 [[registry]]
 location = "future.test"
-require-signature = true
+unknown = true
+mirror = [{location = "near.test", unknown = 1}]
+[[registry]]
+location = "wrong.test"
+insecure = "yes"
 """
 
 
@@ -66,6 +70,7 @@ def routes(name: str, purpose: Purpose = Purpose.PULL, conf: bytes = CONF) -> st
         (f"x.wild.test/b@{DIGEST}", "tame.test/b x.wild.test/b!"),
         ("wild.test/b", "wild.test/b"),
         ("x.wild.test.example/b", "x.wild.test.example/b"),
+        ("future.test/b", "near.test/b future.test/b"),
         ("localhost:5000/b", "localhost:5000/b!"),
         ("[2001:db8::5]:5000/b", "[2001:db8::5]:5000/b"),
     ],
@@ -79,8 +84,8 @@ def test_push_goes_to_the_named_registry() -> None:
 
 
 @pytest.mark.parametrize("purpose", Purpose)
-@pytest.mark.parametrize(("host", "cause"), [("blocked", "blocked"), ("future", "signature")])
-def test_blocked_registry_or_unknown_setting_fails(host: str, cause: str, purpose: Purpose) -> None:
+@pytest.mark.parametrize(("host", "cause"), [("blocked", "blocked"), ("wrong", "insecure")])
+def test_blocked_registry_or_invalid_setting_fails(host: str, cause: str, purpose: Purpose) -> None:
     with pytest.raises(ImageError, match=cause):
         routes(f"{host}.test/b", purpose)
 
@@ -134,7 +139,7 @@ def test_retry_after_may_be_a_date() -> None:
 def test_any_response_ends_in_a_bounded_wait(status: int, header: str, body: bytes) -> None:
     read_challenges_untrusted(header)
     with suppress(RequestError):
-        assert read_token_untrusted(body).isprintable()
+        assert read_token_untrusted(body)[0].isprintable()
     error, backoff = read_error_untrusted(status, {"Retry-After": header}, body), Backoff()
     assert sum(iter(lambda: backoff.next_delay_s(error), None)) <= WAIT_S_MAX
 

@@ -1,0 +1,195 @@
+"""Registries that answer differently from Docker Hub. Each test names one that does."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from yarl import URL
+
+from cluster.formats.images.image import ImageError, ImageNotFoundError, LoginRequiredError
+from cluster.formats.images.reference import Reference
+from cluster.images.distribution.host_settings import REGISTRIES_CONF
+from cluster.images.registry import Registry
+from cluster.images.staging import Staging
+from deploy.demo.registry.packing import Entry, layer, pack
+from tests.support.prerequisites import IMAGES, requires
+from tests.unit.api.caller import ALICE
+
+pytestmark = requires(IMAGES)
+
+IMAGE = pack([layer([Entry("file", b"content")])], {}, is_docker=False)
+LOGIN = ALICE["X-Registry-Auth"]
+
+type Handler = Callable[[web.BaseRequest], Awaitable[web.Response]]
+type Serve = Callable[[Handler], Awaitable[Reference]]
+
+
+@pytest.fixture
+async def serve(monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Serve]:
+    """Return a function that starts a server, and returns the name of an image on it."""
+    monkeypatch.setenv(REGISTRIES_CONF, "/dev/null")
+    async with AsyncExitStack() as stack:
+
+        async def start(handler: Handler) -> Reference:
+            server = await stack.enter_async_context(RawTestServer(handler))
+            return Reference(f"127.0.0.1:{server.port}", "app", "1")
+
+        yield start
+
+
+def challenge(request: web.BaseRequest, parameters: str = "") -> web.Response:
+    header = f'Bearer realm="http://{request.host}/token"{parameters}'
+    return web.Response(status=401, headers={"WWW-Authenticate": header})
+
+
+def index() -> web.Response:
+    headers = {"Docker-Content-Digest": IMAGE.index.digest}
+    return web.Response(body=IMAGE.index.content, headers=headers)
+
+
+def redirect_to(other: Reference, *, has_ping: bool) -> Handler:
+    async def handle(request: web.BaseRequest) -> web.Response:
+        if has_ping and request.path == "/v2/":
+            return web.Response()
+        path = request.path.replace("/app/", "/moved/app/")
+        return web.Response(status=307, headers={"Location": f"http://{other.domain}{path}"})
+
+    return handle
+
+
+def with_scope(seen: list[str]) -> Handler:
+    """Return a registry that needs a token for the repository `moved/app`, whatever the path."""
+    scope = "repository:moved/app:pull"
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        seen.append(request.headers.get("Authorization", ""))
+        if request.path == "/token":
+            return web.json_response({"token": str(scope in request.query.getall("scope", ()))})
+        if request.path == "/v2/":
+            return challenge(request)
+        if seen[-1] != "Bearer True":
+            return challenge(request, f',scope="{scope}",error="insufficient_scope"')
+        return index()
+
+    return handle
+
+
+async def test_scope_of_a_challenge_is_requested(serve: Serve) -> None:
+    """Harbor behind a reverse proxy that adds the project to each path."""
+    assert await Registry().digest(await serve(with_scope([]))) == IMAGE.index.digest
+
+
+@pytest.mark.parametrize("has_ping", [True, False])
+async def test_registry_behind_a_redirect_is_asked_without_the_login(
+    serve: Serve, *, has_ping: bool
+) -> None:
+    """A project's own domain, which redirects to a public registry."""
+    seen: list[str] = []
+    name = await serve(redirect_to(await serve(with_scope(seen)), has_ping=has_ping))
+    assert await Registry().digest(name, LOGIN) == IMAGE.index.digest
+    assert not [it for it in seen if it.startswith("Basic")]
+
+
+async def test_unknown_tag_behind_a_redirect_is_not_found(serve: Serve) -> None:
+    """registry.k8s.io."""
+
+    async def empty(_request: web.BaseRequest) -> web.Response:
+        return web.Response(status=404)
+
+    with pytest.raises(ImageNotFoundError):
+        await Registry().digest(await serve(redirect_to(await serve(empty), has_ping=True)))
+
+
+async def test_token_is_replaced_before_it_expires(serve: Serve) -> None:
+    """ECR Public answers an expired token with 400, and no challenge. These last one request."""
+    valid: list[str] = []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        if request.path == "/token":
+            valid[:] = ["Bearer token"]
+            return web.json_response({"token": "token", "expires_in": 1e-9})
+        if "Authorization" not in request.headers:
+            return challenge(request)
+        return index() if valid and valid.pop() else web.Response(status=400)
+
+    assert (await Registry().describe(await serve(handle))).digest == IMAGE.index.digest
+
+
+async def test_schema_1_is_refused_with_a_remedy(serve: Serve) -> None:
+    """Old images on Quay. The digest of a signed manifest is not that of its content."""
+
+    async def handle(_request: web.BaseRequest) -> web.Response:
+        return web.Response(
+            body=b'{"schemaVersion": 1}',
+            headers={"Docker-Content-Digest": IMAGE.index.digest},
+            content_type="application/vnd.docker.distribution.manifest.v1+prettyjws",
+        )
+
+    with pytest.raises(ImageError, match=r"schema 1.*push it again"):
+        await Registry().describe(await serve(handle))
+
+
+async def test_wrong_password_is_sent_once(serve: Serve) -> None:
+    """Nexus with LDAP, which locks an account after a few failures."""
+    sent: list[str] = []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        sent.extend(request.headers.getall("Authorization", ()))
+        return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="r"'})
+
+    with pytest.raises(LoginRequiredError):
+        await Registry().digest(await serve(handle), LOGIN)
+    assert len(sent) == 1
+
+
+async def test_push_logs_in_if_only_writes_need_it(serve: Serve, tmp_path: Path) -> None:
+    """A registry behind nginx with `limit_except GET`. Both blobs are challenged at once."""
+    both, stored = asyncio.Barrier(2), []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        if request.method in ("GET", "HEAD"):
+            return web.Response(status=200 if request.path == "/v2/" else 404)
+        if "Authorization" not in request.headers:
+            await both.wait()
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="r"'})
+        stored.append(await request.read())
+        return web.Response(status=202, headers={"Location": "1?state=a"})
+
+    await push(await serve(handle), tmp_path)
+    assert stored[-1] == IMAGE.manifests[0].content
+
+
+async def test_upload_location_may_spell_out_the_default_port(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Artifactory. The server is the HTTP proxy, so that it needs no port 80."""
+    stored = []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        if request.method == "CONNECT":
+            return web.Response(status=403)
+        if "Authorization" not in request.headers:
+            return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="r"'})
+        stored.append(await request.read())
+        location = {"Location": "http://Registry.test:80/v2/app/blobs/uploads/1"}
+        return web.Response(status=404 if request.method == "HEAD" else 202, headers=location)
+
+    proxy = URL(f"http://{(await serve(handle)).domain}")
+    conf = tmp_path / "registries.conf"
+    conf.write_text('[[registry]]\nlocation = "registry.test"\ninsecure = true\n')
+    for name in ("HTTP_PROXY", "HTTPS_PROXY"):
+        monkeypatch.setenv(name, str(proxy))
+    monkeypatch.setenv(REGISTRIES_CONF, str(conf))
+    await push(Reference("registry.test", "app", "1"), tmp_path)
+    assert stored[-1] == IMAGE.manifests[0].content
+
+
+async def push(name: Reference, directory: Path) -> None:
+    blobs = Staging(directory, directory)
+    for blob in IMAGE.blobs:
+        blobs.put(blob.content)
+    await Registry().push(blobs, IMAGE.manifests[0].content, name, LOGIN, print)
