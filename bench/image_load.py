@@ -15,7 +15,7 @@ from bench.support.command_cost import Command, compare_cpu
 from cluster.images.transfer.load import own_architecture
 from deploy.demo.registry.packing import Blob, Entry, archive
 from tests.support.clusters.base import HIVEWIRE
-from tests.support.docker_engine import DockerEngine, recent_docker
+from tests.support.docker_engine import RECENT_ROOT, DockerEngine
 from tests.support.image_archives import json_entry
 from tests.system.applications.lab import running_lab
 
@@ -24,15 +24,14 @@ LAYER_BYTES = 256 << 20
 
 def main() -> None:
     """Print the median CPU time of both sides, for a random layer and one of real programs."""
-    root = recent_docker()
-    programs = [it for it in sorted(root.glob("usr/*bin/*")) if not it.is_symlink()]
+    programs = [it for it in sorted(RECENT_ROOT.glob("usr/*bin/*")) if not it.is_symlink()]
     layers = {
         "image_load_cpu_ms": [Entry("data", random.Random(0).randbytes(LAYER_BYTES))],  # noqa: S311
         "image_load_programs_cpu_ms": [Entry(it.name, it.read_bytes()) for it in programs],
     }
     with running_lab(workers=0) as lab, tempfile.TemporaryDirectory() as directory:
         node, source = lab["m1"], Path(directory, "image.tar")
-        engine = DockerEngine(node.run, root)
+        engine = DockerEngine(node.run, RECENT_ROOT)
         engine.start(
             f"--storage-driver overlay2 --data-root {node.data_root.parent}/dockerd "
             "--bridge none --iptables=false"
@@ -40,7 +39,7 @@ def main() -> None:
         print_line(engine.docker("info --format 'dockerd {{.ServerVersion}}, {{.Driver}}'"))
         clients = (
             f"{HIVEWIRE} -H unix://{node.socket}",
-            f"{root}/usr/bin/docker -H unix://{node.path('/run/docker.sock')}",
+            f"{RECENT_ROOT}/usr/bin/docker -H unix://{node.path('/run/docker.sock')}",
         )
         ours, theirs = (
             Command(f"{client} image load -i {source}", [node], undo=f"{client} image rm app:1")

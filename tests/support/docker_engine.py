@@ -4,16 +4,14 @@ The Engine keeps its files under `/run`, and ends with the host. It changes neit
 the kernel modules of the machine that runs the tests.
 """
 
-import fcntl
 import os
 import shlex
-import subprocess
-import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.e2e.lab import wait_until
+from tests.runner.files import CHECKOUT
 from tests.support.prerequisites import DOCKER, Prerequisite, program
 
 _PROGRAMS = ("dockerd", "docker-proxy", "containerd", "containerd-shim-runc-v2", "runc", "iptables")
@@ -35,36 +33,14 @@ container=test PATH={_ROOT}/bin:$PATH setsid dockerd --config-file daemon.json \
     --exec-opt native.cgroupdriver=cgroupfs $OPTIONS </dev/null >log 2>&1 &
 echo $! >pid
 """
-RECENT_SUITE = os.environ.get("HIVEWIRE_DOCKER_SUITE", "trixie")
-_DOWNLOAD = """
-mkdir -p lists/partial
-keyring=/usr/share/keyrings/debian-archive-keyring.gpg
-echo "deb [signed-by=$keyring] http://deb.debian.org/debian $1 main" >sources.list
-options="-qq -oDir::State::Lists=$PWD/lists -oDir::State::Status=/dev/null -oDir::Cache=$PWD
-    -oDir::Etc::SourceList=$PWD/sources.list -oDir::Etc::SourceParts=- -oAcquire::Languages=none"
-apt-get $options --error-on=any update
-apt-get $options download docker.io docker-cli docker-buildx containerd
-for package in *.deb; do dpkg-deb --extract $package root; done
-"""
-
-
-def recent_docker() -> Path:
-    """Return a directory with the Engine, CLI and buildx of Debian 13. The first call fetches it.
-
-    Debian 12's Engine has neither buildx nor the containerd image store, and conda-forge has none.
-    """
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "hivewire"
-    root = cache / f"docker-{RECENT_SUITE}"
-    cache.mkdir(parents=True, exist_ok=True)
-    with (cache / "docker.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not root.exists():
-            with tempfile.TemporaryDirectory(dir=cache) as scratch:
-                subprocess.run(
-                    ["sh", "-ec", _DOWNLOAD, "sh", RECENT_SUITE], cwd=scratch, check=True
-                )
-                Path(scratch, "root").rename(root)
-    return root
+RECENT_ROOT = CHECKOUT / ".venv/recent-docker"
+"""The directory into which `deploy/setup` unpacks the Engine, CLI and buildx of Debian 13."""
+RECENT_DOCKER = Prerequisite(
+    "the Docker Engine of Debian 13",
+    "run `make setup-tutorial`",
+    RECENT_ROOT.exists,
+    depends_on=(DOCKER_ENGINE,),
+)
 
 
 @dataclass(frozen=True)
@@ -73,7 +49,7 @@ class DockerEngine:
 
     Attributes:
         run: Runs a shell script as root on that host, and returns its output.
-        root: The result of `recent_docker`, or None for the programs on PATH.
+        root: `RECENT_ROOT`, or None for the programs on PATH.
     """
 
     run: Callable[[str], str]

@@ -11,27 +11,26 @@ import pytest
 from cluster.images.store import ImageStore
 from tests.support.archive_variants import NAME, TEXT, variants
 from tests.support.clusters.base import HIVEWIRE
-from tests.support.docker_engine import DOCKER_ENGINE, DockerEngine, recent_docker
+from tests.support.docker_engine import RECENT_DOCKER, RECENT_ROOT, DockerEngine
 from tests.support.prerequisites import requires
 from tests.system.applications.lab import Lab, Node, running_lab
 
-pytestmark = requires(DOCKER_ENGINE)
+pytestmark = requires(RECENT_DOCKER)
 STORES = {"classic": "m1", "containerd": "w1"}
 
 
 @pytest.fixture(scope="module")
 def lab() -> Generator[Lab]:
-    root = recent_docker()  # the lab's network reaches no mirror
     with running_lab(workers=1) as lab:
         for store, host in STORES.items():
-            DockerEngine(lab[host].run, root).start(
+            DockerEngine(lab[host].run, RECENT_ROOT).start(
                 "--bridge none --iptables=false", has_containerd_store=store == "containerd"
             )
         yield lab
 
 
 def docker(socket: Path) -> list[str]:
-    return [str(recent_docker() / "usr/bin/docker"), f"--host=unix://{socket}"]
+    return [str(RECENT_ROOT / "usr/bin/docker"), f"--host=unix://{socket}"]
 
 
 def engine(lab: Lab, store: str) -> list[str]:

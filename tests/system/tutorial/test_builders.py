@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.docker_engine import DOCKER_ENGINE, DockerEngine, recent_docker
+from tests.support.docker_engine import DOCKER_ENGINE, RECENT_DOCKER, RECENT_ROOT, DockerEngine
 from tests.support.prerequisites import program
 from tests.system.tutorial.site import HOST, Site
 
@@ -31,12 +31,6 @@ CMD sleep 600
 """
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _fetch_docker() -> None:
-    """Fetch the packages before the site exists, because its network reaches no mirror."""
-    recent_docker()
-
-
 @pytest.mark.requires(DOCKER_ENGINE)
 def test_docker_builds_an_image_without_buildx(site: Site, tmp_path: Path) -> None:
     engine = DockerEngine(site.lab["w1"].run)
@@ -48,9 +42,9 @@ def test_docker_builds_an_image_without_buildx(site: Site, tmp_path: Path) -> No
         engine.stop()
 
 
-@pytest.mark.requires(DOCKER_ENGINE)
+@pytest.mark.requires(RECENT_DOCKER)
 def test_buildkit_with_the_containerd_store_is_preferred(site: Site, tmp_path: Path) -> None:
-    host, root = site.lab["m1"], recent_docker()
+    host, root = site.lab["m1"], RECENT_ROOT
     engine = DockerEngine(host.run, root)
     engine.start("--bridge none --iptables=false", has_containerd_store=True)
     assert "containerd.snapshotter" in engine.docker("info --format '{{.DriverStatus}}'")
