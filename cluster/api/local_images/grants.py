@@ -52,9 +52,14 @@ async def verify_login(
     if spec.registry_auth in {it.spec.task.registry_auth for it in owners} - {""}:
         return LoginResult(is_private=True)
     try:
-        return LoginResult(is_private=await _is_private(registry, name, spec.registry_auth))
+        is_private = await _is_private(registry, name, spec.registry_auth)
+        if _is_granted_only_elsewhere(snapshot, name):
+            # Any server can answer HEAD, after which the nodes would provide the image.
+            async with registry.session(name, spec.registry_auth, has_alternative=True) as session:
+                await session.manifest(digest)
     except ImageError as error:
         return LoginResult(error=str(error))
+    return LoginResult(is_private=is_private)
 
 
 def with_grants(
@@ -114,6 +119,13 @@ def _needs_grant(snapshot: Snapshot, service: Service, digest: str) -> bool:
     """Return whether a service changes to an image that is known to be private."""
     is_private = any(has_grant(it, digest) for it in snapshot.services.values())
     return is_private and _is_new(snapshot, service, digest)
+
+
+def _is_granted_only_elsewhere(snapshot: Snapshot, name: Reference) -> bool:
+    """Return whether an image is known to be private, but only in other registries."""
+    granted = (it for service in snapshot.services.values() for it in service.granted_images)
+    domains = {parse_reference(it).domain for it in granted if digest_of(it) == name.digest}
+    return bool(domains) and name.domain not in domains
 
 
 def unpinned_warnings(spec: ServiceSpec, current: ServiceSpec | None) -> Iterator[str]:

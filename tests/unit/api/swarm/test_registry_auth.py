@@ -145,6 +145,23 @@ async def test_private_image_is_granted_only_with_an_accepted_login(
 
 
 @requires(IMAGES)
+async def test_another_registry_vouches_for_a_private_image_only_with_its_manifest(
+    api: Caller, backend: MemoryBackend, image_store: ImageStore, registry: server.Registry
+) -> None:
+    backend.images = image_store
+    name = parse_reference(f"{registry.address}/private/api:1")
+    digest = (await image_store.registry.describe(name, ALICE["X-Registry-Auth"])).digest
+    owner = container(Image=f"{name.repository}@{digest}")
+    assert (await call_with(api, "POST", "/services/create", ALICE, owner))[0] == 201
+    with server.running_registry() as other:
+        other.faults = [server.Fault("HEAD .*manifests", 200, count=9)]
+        body = container(Image=f"{other.address}/copy@{digest}") | {"Name": "copy"}
+        await api.refused("POST", "/services/create", 403, body)
+        other.blobs[digest] = registry.blobs[digest]
+        assert (await call_with(api, "POST", "/services/create", {}, body))[0] == 201
+
+
+@requires(IMAGES)
 async def test_service_without_a_login_cannot_follow_a_concurrent_grant(
     api: Caller, backend: MemoryBackend, image_store: ImageStore, registry: server.Registry
 ) -> None:
