@@ -6,13 +6,12 @@ processes of both nodes. The Engine is Debian 13's. Requires root and the prereq
 """
 
 from functools import partial
-from pathlib import Path
 
 from bench.reporting.output import print_line
 from bench.support.command_cost import Command, compare_cpu
 from tests.e2e.lab import wait_until
 from tests.support.clusters.base import HIVEWIRE, run
-from tests.support.docker_engine import DockerEngine, recent_docker
+from tests.support.docker_engine import RECENT_ROOT, DockerEngine
 from tests.system.applications.lab import Node, powered_off_lab
 
 _LINES = {"short": 100_000, "long": 1_000_000}
@@ -22,14 +21,13 @@ _TEXT = "GET /index.html 200 1024 bytes in 12 ms for request"
 
 def main() -> None:
     """Print the median CPU time of both sides, for a whole log and for the end of a long one."""
-    root = recent_docker()
-    docker = f"{root}/usr/bin/docker"
+    docker = f"{RECENT_ROOT}/usr/bin/docker"
     with powered_off_lab(managers=2, workers=2) as lab:
         for node in lab.nodes:
             node.power_on()
         ours, theirs = (lab["m1"], lab["w1"]), (lab["m2"], lab["w2"])
         own = [f"{docker} -H unix://{it.socket}" for it in ours]
-        swarm = [_start_engine(it, root) for it in theirs]
+        swarm = [_start_engine(it) for it in theirs]
         hivewire = f"{HIVEWIRE} -H unix://{ours[0].socket}"
         _shell(f"{hivewire} swarm init --no-encrypt --advertise-addr {ours[0].address}")
         _shell(f"{swarm[0]} swarm init --advertise-addr {theirs[0].address}")
@@ -47,14 +45,14 @@ def main() -> None:
         compare("logs_tail_cli_cpu_ms", hivewire, "--tail 10 long", 10)
 
 
-def _start_engine(node: Node, root: Path) -> str:
+def _start_engine(node: Node) -> str:
     """Replace a node's daemon with an Engine that has `busybox`, and return its client command."""
     node.stop_daemon()
-    engine = DockerEngine(node.run, root)
+    engine = DockerEngine(node.run, RECENT_ROOT)
     engine.start(f"--data-root {node.data_root.parent}/dockerd --bridge none --iptables=false")
     print_line(engine.docker("info --format 'dockerd {{.ServerVersion}}, {{.LoggingDriver}}'"))
     engine.import_busybox()
-    return f"{root}/usr/bin/docker -H unix://{node.path('/run/docker.sock')}"
+    return f"{RECENT_ROOT}/usr/bin/docker -H unix://{node.path('/run/docker.sock')}"
 
 
 def _write_logs(manager: str, worker: str, address: str, image: str) -> None:
