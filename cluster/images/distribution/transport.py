@@ -42,6 +42,10 @@ _TOKEN_USE = 0.9
 _REDIRECTS = (301, 302, 303, 307, 308)
 _DOCUMENT_BYTES_MAX = MESSAGE_BYTES_MAX // 2
 _ERROR_BYTES_MAX = 64 * 1024
+_KEY_ALERTS = (
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED", "TLSV1_ALERT_UNKNOWN_CA", "SSLV3_ALERT_BAD_CERTIFICATE",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED",
+)  # fmt: skip
 _HUB_HOST = "registry-1.docker.io"
 
 
@@ -288,8 +292,12 @@ class Transport:
             for certificate in (*self._settings.authorities, *self.endpoint.authorities):
                 with suppress(ssl.SSLError, ValueError):  # Go skips an invalid one too
                     context.load_verify_locations(cadata=certificate.decode("ascii"))
+        # Tinyproxy closes a plain connection after one response, and does not announce it.
+        is_closed = self.endpoint.is_insecure and bool(self._settings.proxies.get("http"))
         return aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=context, resolver=aiohttp.ThreadedResolver()),
+            connector=aiohttp.TCPConnector(
+                ssl=context, resolver=aiohttp.ThreadedResolver(), force_close=is_closed
+            ),
             headers={"User-Agent": "hivewire", "Accept-Encoding": "identity"},
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(connect=self._settings.target.response_s),
@@ -368,7 +376,14 @@ def _translated(host: str, *, is_retried: bool) -> Generator[None]:
         text = f"the proxy refuses to connect to {host}: HTTP status {error.status}"
         delay_s = read_error_untrusted(error.status, {}, b"").retry_after_s
         raise RequestError(Cause.OTHER, text, delay_s) from None
-    except aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, OSError:
+    except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, OSError) as error:
+        # In TLS 1.3, a server judges the client's certificate after the handshake.
+        if isinstance(error.__cause__, ssl.SSLError) and error.__cause__.reason in _KEY_ALERTS:
+            raise RequestError(
+                Cause.OTHER,
+                f"{host} needs a valid client certificate: put client.cert and client.key in "
+                "/etc/docker/certs.d/REGISTRY/ on each node",
+            ) from None
         raise RequestError(Cause.OTHER, f"the connection to {host} was lost", 0) from None
     except aiohttp.ClientError, ValueError:
         raise RequestError(Cause.OTHER, f"invalid response or URL of {host}") from None

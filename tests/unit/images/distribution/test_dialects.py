@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
-from yarl import URL
 
 from cluster.formats.images.image import ImageError, ImageNotFoundError, LoginRequiredError
 from cluster.formats.images.reference import Reference
@@ -178,14 +177,37 @@ async def test_upload_location_may_spell_out_the_default_port(
         location = {"Location": "http://Registry.test:80/v2/app/blobs/uploads/1"}
         return web.Response(status=404 if request.method == "HEAD" else 202, headers=location)
 
-    proxy = URL(f"http://{(await serve(handle)).domain}")
-    conf = tmp_path / "registries.conf"
-    conf.write_text('[[registry]]\nlocation = "registry.test"\ninsecure = true\n')
-    for name in ("HTTP_PROXY", "HTTPS_PROXY"):
-        monkeypatch.setenv(name, str(proxy))
-    monkeypatch.setenv(REGISTRIES_CONF, str(conf))
-    await push(Reference("registry.test", "app", "1"), tmp_path)
+    await push(behind_proxy(await serve(handle), tmp_path, monkeypatch), tmp_path)
     assert stored[-1] == IMAGE.manifests[0].content
+
+
+async def test_push_passes_a_proxy_that_answers_once_per_connection(
+    serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Tinyproxy, which closes each connection without announcing it."""
+    used, stored = set(), []
+
+    async def handle(request: web.BaseRequest) -> web.Response:
+        if request.transport in used or request.method == "CONNECT":
+            request.transport.close()
+            return web.Response(status=403)
+        used.add(request.transport)
+        stored.append(await request.read())
+        status = 404 if request.method == "HEAD" else 202
+        return web.Response(status=status, text="{}", headers={"Location": "1"})
+
+    await push(behind_proxy(await serve(handle), tmp_path, monkeypatch), tmp_path)
+    assert stored[-1] == IMAGE.manifests[0].content
+
+
+def behind_proxy(proxy: Reference, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Reference:
+    """Return the name of an image on an insecure registry that only `proxy` reaches."""
+    conf = directory / "registries.conf"
+    conf.write_text('[[registry]]\nlocation = "registry.test"\ninsecure = true\n')
+    monkeypatch.setenv(REGISTRIES_CONF, str(conf))
+    for name in ("HTTP_PROXY", "HTTPS_PROXY"):
+        monkeypatch.setenv(name, proxy.domain)
+    return Reference("registry.test", "app", "1")
 
 
 async def push(name: Reference, directory: Path) -> None:
