@@ -155,6 +155,11 @@ class Layers:
             finally:
                 await in_thread(remove_tree, fresh, ignore_errors=True)
 
+    def add_empty(self, chain: str) -> None:
+        """Create the root directory of the images without layers."""
+        (self._directory / chain).mkdir(exist_ok=True)
+        (self._directory / chain).chmod(0o755)
+
     def _commit(self, chain: str, fresh: Path, size_bytes: int) -> None:
         """Give an unpacked layer its final name."""
         (self._directory / f"{chain}.size").write_text(str(size_bytes))

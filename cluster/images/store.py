@@ -523,10 +523,13 @@ class ImageStore:
             await in_thread(self.read_blob, manifest.config)
         ).diff_ids
         names = chains(diff_ids)
-        if len(names) != len(manifest.layers):
+        if len(diff_ids) != len(manifest.layers):
             raise ImageError(
                 "invalid image: its manifest and configuration list different numbers of layers"
             )
+        if not diff_ids:
+            await in_thread(self.layers.add_empty, *names)
+            return manifest.config
         is_verified = await in_thread(
             lambda: list(map(self.layers.is_verified, names, manifest.layers, strict=False))
         )

@@ -84,6 +84,18 @@ def _files(blobs: Sequence[Blob]) -> list[Entry]:
     return [Entry(blob_name(it.digest), it.content) for it in blobs]
 
 
+def _sparse(name: str, content: bytes) -> Entry:
+    """Return a member without its empty blocks, as `tar --sparse --format=pax` writes it."""
+    size = tarfile.BLOCKSIZE
+    blocks = {it: content[it : it + size] for it in range(0, len(content), size)}
+    kept = {offset: block for offset, block in blocks.items() if any(block)}
+    numbers = [len(kept) + 1, *(it for offset in kept for it in (offset, size)), len(content), 0]
+    extents = "".join(f"{it}\n" for it in numbers).encode().ljust(size, b"\0")
+    records = {"major": "1", "minor": "0", "name": name, "realsize": str(len(content))}
+    pax = {f"GNU.sparse.{key}": value for key, value in records.items()}
+    return Entry("GNUSparseFile.0/layer", extents + b"".join(kept.values()), pax=pax)
+
+
 def _docker(image: _Image) -> list[Entry]:
     return [*_files(image.blobs[1:]), image.docker_index()]
 
@@ -143,12 +155,26 @@ def _structures() -> dict[str, list[Entry]]:
             *_files(own.blobs),
             own.docker_index(["a/layer.tar"]),
         ],
+        "link to a directory": [
+            symlink("a", "blobs/sha256"),
+            *_files(own.blobs),
+            own.docker_index([layer.replace("blobs/sha256", "a")]),
+        ],
+        "sparse layer": [_sparse(layer, own.layers[0].content), *_docker(own)[::2]],
         "hard link": [
             *_files(own.blobs),
             Entry("layer.tar", kind=tarfile.LNKTYPE, link=layer),
             own.docker_index(["layer.tar"]),
         ],
     }
+
+
+def without_layers() -> bytes:
+    """Return the result of `FROM scratch` with only settings. It runs programs from mounts."""
+    rootfs = {"type": "layers"}
+    config = {"os": "linux", "architecture": OWN, "rootfs": rootfs, "config": {"Env": ["A=b"]}}
+    listed = {"Config": "config.json", "RepoTags": [NAME], "Layers": None}
+    return archive([json_entry("config.json", config), json_entry("manifest.json", [listed])])
 
 
 @cache

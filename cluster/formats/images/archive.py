@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from compression import zstd
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -54,6 +55,8 @@ class Slice:
     path: Path
     offset: int
     size_bytes: int
+    extents: tar_file.Extents | None = None
+    """If the content is sparse, the parts of it that the file has, in a row from `offset`."""
 
     @classmethod
     def whole(cls, path: Path) -> Slice:
@@ -62,12 +65,17 @@ class Slice:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the content, or raise ArchiveError if the file ends before it."""
-        if self.offset + self.size_bytes > self.path.stat().st_size:
+        extents = ((0, self.size_bytes),) if self.extents is None else self.extents
+        if self.offset + sum(size for _, size in extents) > self.path.stat().st_size:
             raise ArchiveError(tar_file.TRUNCATED)
+        position = 0
         with self.path.open("rb") as file:
             file.seek(self.offset)
-            for done in range(0, self.size_bytes, CHUNK_BYTES):
-                yield file.read(min(CHUNK_BYTES, self.size_bytes - done))
+            for start, size_bytes in (*extents, (self.size_bytes, 0)):
+                for read, end in ((bytes, start), (file.read, start + size_bytes)):  # a hole first
+                    while (count := min(CHUNK_BYTES, min(end, self.size_bytes) - position)) > 0:
+                        yield read(count)
+                        position += count
 
     def start(self, size_bytes: int = MANIFEST_BYTES_MAX + 1) -> bytes:
         """Return up to `size_bytes` of the content."""
@@ -108,7 +116,7 @@ class SourceImage:
 
 class _DockerImage(msgspec.Struct, rename="pascal"):
     config: str
-    layers: list[str]
+    layers: list[str] | None
     repo_tags: list[str] | None = None
 
 
@@ -134,8 +142,16 @@ def check_blob(name: str, digest: str) -> None:
 
 
 def files_in(archive: Path, listing: tar_file.Listing) -> Files:
-    """Return the files of an uncompressed archive."""
-    return {name: Slice(archive, *place) for name, place in listing.items()}.get
+    """Return the files of an uncompressed archive, or raise ArchiveError for a bad sparse one."""
+    files = {name: Slice(archive, *it) for name, it in listing.items() if not isinstance(it, str)}
+    sparse = [it for it in files.values() if it.extents is not None]
+    if sum(it.size_bytes for it in sparse) > archive.stat().st_size + tar_file.EXPANSION_FREE_BYTES:
+        raise ArchiveError("its sparse files are too large: create it without `tar --sparse`")
+    for file in sparse:
+        bounds = [0, *(it for at, size in file.extents or () for it in (at, at + size))]
+        if any(first > second for first, second in pairwise((*bounds, file.size_bytes))):
+            raise ArchiveError("it has a sparse file with an invalid map")
+    return lambda name: files.get(tar_file.resolve(listing, name))
 
 
 def find_file(files: Files, name: str) -> Slice:
@@ -208,7 +224,9 @@ class _Reader:
         if len(listed) > IMAGES_MAX:
             raise ArchiveError(f"expected at most {IMAGES_MAX} images")
         return [
-            _image(self._read(one.config), one.layers, read_names_untrusted(one.repo_tags or ()))
+            _image(
+                self._read(one.config), one.layers or (), read_names_untrusted(one.repo_tags or ())
+            )
             for one in listed
         ]
 

@@ -78,7 +78,7 @@ class _Descriptor(msgspec.Struct):
 
 class _Manifest(msgspec.Struct):
     config: _Descriptor
-    layers: list[_Descriptor]
+    layers: list[_Descriptor] | None
     manifests: None = None
     """Must be absent: a document that is also an index could be read as two different images."""
 
@@ -123,7 +123,7 @@ class _Config(msgspec.Struct, rename="pascal"):
 
 
 class _RootFs(msgspec.Struct):
-    diff_ids: list[str]
+    diff_ids: list[str] | None = None
 
 
 class _History(msgspec.Struct):
@@ -208,11 +208,12 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
         ImageError: If the manifest is malformed, too large, or uses unsupported features.
     """
     manifest = _decode(content, _Manifest, "manifest")
-    digests = (manifest.config.digest, *(layer.digest for layer in manifest.layers))
+    blobs = (manifest.config, *(manifest.layers or ()))
+    digests = tuple(it.digest for it in blobs)
     _check_layers(digests[1:])
     if not all(map(_DIGEST.fullmatch, digests)):
         raise ImageError("invalid image manifest: expected only sha256 digests")
-    if any(it.urls for it in (manifest.config, *manifest.layers)):
+    if any(it.urls for it in blobs):
         raise ImageError("invalid manifest: blobs with external `urls` are not supported")
     return Manifest(digests[0], digests[1:])
 
@@ -225,11 +226,12 @@ def read_description_untrusted(content: bytes) -> ImageDescription:
         ImageError: If the configuration is malformed or exceeds a limit.
     """
     found = _decode(content, _Description, "configuration")
-    _check_layers(found.rootfs.diff_ids)
-    if not all(map(_DIGEST.fullmatch, found.rootfs.diff_ids)):
+    diff_ids = tuple(found.rootfs.diff_ids or ())
+    _check_layers(diff_ids)
+    if not all(map(_DIGEST.fullmatch, diff_ids)):
         raise ImageError("invalid image configuration: expected only sha256 digests")
     return ImageDescription(
-        diff_ids=tuple(found.rootfs.diff_ids),
+        diff_ids=diff_ids,
         config=_config(found.config or _Config()),
         architecture=found.architecture,
         os=found.os,
@@ -298,7 +300,7 @@ def read_blob_sizes_untrusted(content: bytes) -> dict[str, int]:
     """
     read_manifest_untrusted(content)
     manifest = _decode(content, _Manifest, "manifest")
-    return {it.digest: it.size for it in (manifest.config, *manifest.layers)}
+    return {it.digest: it.size for it in (manifest.config, *(manifest.layers or ()))}
 
 
 def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
@@ -308,19 +310,22 @@ def chains(diff_ids: tuple[str, ...]) -> tuple[str, ...]:
     IDs of all layers below it, like an OCI chain ID. Images that have the same lower layers
     therefore share those directories.
 
-    Each name is `v` followed by 138 bits of the hash in base64.
+    Each name is `v` followed by 138 bits of the hash in base64. An image without layers gets
+    one name, that of an empty directory.
     """
     names: list[str] = []
     chain = b""
-    for diff_id in diff_ids:
+    for diff_id in diff_ids or ("",):
         chain = hashlib.sha256(chain + diff_id.encode()).digest()
         names.append(f"v{base64.urlsafe_b64encode(chain).decode()}"[:CHAIN_CHARS])
     return tuple(names)
 
 
-def _check_layers(digests: tuple[str, ...] | list[str]) -> None:
-    if not 0 < len(digests) <= LAYERS_MAX:
-        raise ImageError(f"invalid image: expected 1 to {LAYERS_MAX} layers, found {len(digests)}")
+def _check_layers(digests: tuple[str, ...]) -> None:
+    if len(digests) > LAYERS_MAX:
+        raise ImageError(
+            f"invalid image: expected at most {LAYERS_MAX} layers, found {len(digests)}"
+        )
 
 
 def _decode[T](content: bytes, kind: type[T], what: str) -> T:

@@ -8,6 +8,7 @@ import io
 import posixpath
 import tarfile
 from collections.abc import Generator, Iterator
+from typing import cast
 
 from cluster.formats.images.compression import DECOMPRESSION_ERRORS, decompressed
 from cluster.linux.tar_header import BoundedHeader
@@ -21,11 +22,19 @@ LINKS_MAX = 40
 """Maximum length of a chain of links, as in Linux."""
 TRUNCATED = "unexpected end of file: the archive is truncated"
 TOO_LARGE = "it expands to too many times its size: if you trust it, decompress it first"
+_LINK_DEPTH_MAX = 8
+"""Depth down to which links to directories are followed. Blobs have the depth 3."""
 _NAME_CHARS_SHOWN = 255
 _CHUNK_BYTES = 1024 * 1024
 
-type Listing = dict[str, tuple[int, int]]
-"""The offset and the size in bytes of each file in an archive, by its normalized name."""
+type Extents = tuple[tuple[int, int], ...]
+"""The position and the size in bytes of each part of a sparse file that is no hole."""
+type Listing = dict[str, tuple[int, int, Extents | None] | str]
+"""The members of an archive, by their normalized names.
+
+A file has its offset in the archive, its size in bytes, and its extents if it is sparse. A link has
+the normalized name of its target.
+"""
 
 
 class ArchiveError(ValueError):
@@ -54,35 +63,38 @@ def decompress(file: io.BufferedReader, size_bytes_max: int) -> Iterator[bytes]:
 
 
 def list_files(file: io.BufferedReader) -> Listing:
-    """Return the regular files of an uncompressed archive, and the links that lead to them.
+    """Return the regular files and the links of an uncompressed archive.
 
     Raises:
         ArchiveError: If it is invalid, a path leads outside, or it has too many members.
     """
-    members: dict[str, tarfile.TarInfo] = {}
-    links: dict[str, str] = {}
+    listing: Listing = {}
     with _archive_errors(), tarfile.open(fileobj=file, mode="r:", tarinfo=BoundedHeader) as archive:
         for number, member in enumerate(archive):
             if number >= ENTRIES_MAX:
                 raise ArchiveError(f"expected at most {ENTRIES_MAX} entries")
             name = inside(member.name)
-            if member.issparse():
-                raise ArchiveError("it has a sparse file: create it without `tar --sparse`")
-            members[name] = member
-            links.pop(name, None)
+            listing.pop(name, None)
             if member.issym() or member.islnk():  # Docker links the layers that occur twice
                 base = posixpath.dirname(name) if member.issym() else ""
-                links[name] = inside(posixpath.join(base, member.linkname))
-    return {
-        name: (target.offset_data, target.size)
-        for name in members
-        if (target := members.get(_follow(name, links))) and target.isreg() and target.size >= 0
-    }
+                listing[name] = inside(posixpath.join(base, member.linkname))
+            elif member.isreg() and member.size >= 0:
+                sparse = cast("Extents | None", member.sparse)  # typeshed has it as bytes
+                extents = None if sparse is None else tuple(it for it in sparse if it[1])
+                listing[name] = (member.offset_data, member.size, extents)
+    return listing
 
 
-def _follow(name: str, links: dict[str, str]) -> str:
+def resolve(listing: Listing, name: str) -> str:
+    """Return a normalized name without the links in it. Each directory may be one."""
     for _ in range(LINKS_MAX):
-        name = links.get(name, name)
+        parts = name.split("/", _LINK_DEPTH_MAX)
+        for count in range(1, len(parts) + 1):
+            if isinstance(target := listing.get("/".join(parts[:count])), str):
+                name = "/".join((target, *parts[count:])).removeprefix("./")
+                break
+        else:
+            break
     return name
 
 

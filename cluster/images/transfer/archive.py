@@ -48,6 +48,7 @@ TIMEOUT_S = 3600
 WATCH_S = 0.1
 """Interval at which the free disk space is checked while a helper runs."""
 _Size = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_Listing = dict[str, tuple[_Size, _Size, tuple[tuple[_Size, _Size], ...] | None] | str]
 
 
 async def stage_archive(
@@ -107,10 +108,8 @@ class _Reader:
             await self._decompress(received, archive)
         else:
             await in_thread(self._staging.path(received).rename, archive)
-        listing = decode_untrusted(
-            await self._run(archive), dict[str, tuple[_Size, _Size]], "the list of its files"
-        )
-        return files_in(archive, listing)
+        listing = decode_untrusted(await self._run(archive), _Listing, "the list of its files")
+        return await in_thread(files_in, archive, listing)
 
     async def _stage_image(self, files: Files, image: SourceImage) -> StagedImage:
         """Stage the configuration of an image and, if it keeps its manifest, all of its blobs."""

@@ -1,6 +1,7 @@
 """Loads generated archives into the Docker Engine, with both image stores, and into hivewire."""
 
 import io
+import shutil
 import subprocess
 import tarfile
 from collections.abc import Generator, Sequence
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.images.store import ImageStore
-from tests.support.archive_variants import NAME, TEXT, variants
+from tests.support.archive_variants import NAME, TEXT, variants, without_layers
 from tests.support.clusters.base import HIVEWIRE
 from tests.support.docker_engine import RECENT_DOCKER, RECENT_ROOT, DockerEngine
 from tests.support.prerequisites import requires
@@ -73,6 +74,18 @@ def test_archive_that_either_store_loads_is_loaded(variant: str, lab: Lab) -> No
     assert TEXT in theirs.values()
     for load in (node, [str(HIVEWIRE), "-H", f"unix://{lab['m1'].socket}"]):
         assert text_on_node(lab["m1"], load, content) == TEXT
+
+
+def test_image_without_layers_runs_a_mounted_program(lab: Lab) -> None:
+    node, mount = docker(lab["m1"].socket), f"--volume={shutil.which('busybox')}:/busybox:ro"
+    theirs, ours = engine(lab, "classic"), [str(HIVEWIRE), "-H", f"unix://{lab['m1'].socket}"]
+    for loader, client in ((theirs, theirs), (node, node), (ours, node)):
+        output([*loader, "image", "load"], without_layers())
+        output([*client, "history", NAME])
+        run = [*client, "run", "--network=none", "--name=bare", mount, NAME, "/busybox", "env"]
+        assert b"A=b" in output(run).split()
+        output([*client, "rm", "bare"])
+        output([*client, "rmi", NAME])
 
 
 @pytest.mark.parametrize("store", STORES)

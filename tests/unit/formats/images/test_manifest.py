@@ -72,7 +72,7 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
         {"manifests": [{"digest": DIGEST}]},
         {"layers": [{"digest": "sha256:../../etc"}]},
         {"layers": [{"digest": DIGEST}] * 128},
-        {"layers": ()},
+        {"layers": 0},
         {"layers": [{"digest": DIGEST, "urls": ["http://169.254.169.254/"]}]},
         {"annotations": {"large": "x" * MANIFEST_BYTES_MAX}},
         {"layers": [{"digest": DIGEST, "size": -1}]},

@@ -161,6 +161,14 @@ async def test_mirror_is_preferred_gets_no_login_and_may_lack_the_image(
     assert not [it for it in requested(mirror, "GET /token") if "Authorization" in it]
 
 
+async def test_image_without_layers_gets_an_empty_root(
+    image_store: ImageStore, registry: Registry
+) -> None:
+    registry.images["library/bare:1"] = pack([], {}, is_docker=False)
+    (root,) = (await image_store.ensure("bare:1")).layers
+    assert not list(Path(root).iterdir())  # noqa: ASYNC240
+
+
 async def test_push_is_retried(image_store: ImageStore, registry: Registry, tmp_path: Path) -> None:
     image = registry.images["library/app:latest"]
     blobs = Staging(tmp_path, tmp_path)

@@ -58,6 +58,16 @@ def test_indexes_that_list_each_other_many_times_are_rejected() -> None:
         read(archive([*entries, json_entry("index.json", {"manifests": listed})]))
 
 
+@pytest.mark.parametrize(
+    ("extents", "size_bytes", "cause"),
+    [("0,1", 2**40, "too large"), ("2,1,0,1", 4, "invalid map"), ("4,1", 4, "invalid map")],
+)
+def test_bad_sparse_file_is_rejected(extents: str, size_bytes: int, cause: str) -> None:
+    pax = {"GNU.sparse.map": extents, "GNU.sparse.realsize": str(size_bytes)}
+    with pytest.raises(ArchiveError, match=cause):
+        read(archive([Entry("manifest.json", b"xx", pax=pax)]))
+
+
 def test_bombs_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ArchiveError, match="too large"):
         read(gzip.compress(archive([Entry("x", pax={"comment": "x" * 2**20})])))
