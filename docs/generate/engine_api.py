@@ -115,7 +115,7 @@ _PARTIAL: Mapping[str, str] = {
     "POST /containers/{id}/exec": "`Privileged` is rejected.",
     "POST /build/prune": "Does nothing, because there is no build cache.",
     "POST /images/create": "Pulls one tag for the node's platform. No import.",
-    "POST /images/load": "Only the node's platform. An OCI archive cannot use zstd as a whole. "
+    "POST /images/load": "Only the node's platform. "
     "An archive cannot take the tag of another image.",
     "POST /auth": "No identity tokens.",
     "GET /system/df": "Reports images and volumes.",
