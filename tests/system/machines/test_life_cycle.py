@@ -246,12 +246,13 @@ def _recover(world: World, reader: Walkthrough) -> None:
     world.first_server.close()
     wait_until("the loss is reported", reader.poll("doctor"), seconds=180)
     reader.run("volume release")
+    assert not world.tasks("notes_web", "notes_worker")
     wait_until("the database runs", reader.poll("service ps"), seconds=180)
     reader.run("job run")
 
 
 def _recover_after_migration(world: World, reader: Walkthrough) -> None:
-    """Restore into empty tables, which a deployment to a new cluster leaves."""
+    """Restore over tables that exist, but are empty."""
     world.laptop.run("hivewire exec notes_db -- psql -U postgres -c 'DELETE FROM notes_note'")
     wait_until(
         "a backup is refused",
