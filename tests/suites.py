@@ -73,6 +73,11 @@ RELEASE_SUITES = {
         "setup-tutorial setup-fresh",
         f"{_PYTEST} tests/system/machines/test_life_cycle.py --capture no",
     ),
+    "routine": Suite(
+        "The guides for backups, staging and slow requests; all hosts are lost (root, micromamba)",
+        "setup-tutorial setup-applications",
+        f"{_PYTEST} tests/system/routine --capture no",
+    ),
     "patroni": Suite(
         "The tutorial about PostgreSQL under Patroni, with faults under load (root)",
         "setup-tutorial setup-fresh",

@@ -47,6 +47,11 @@ REQUIRED_SUITES = {
         "docs/guides/install.md",
     ),
     "test-rootless": ("cluster/linux", "cluster/local", "cluster/runtime"),
+    "test-routine": (
+        "docs/guides/backup.md",
+        "docs/guides/slow-requests.md",
+        "docs/guides/staging.md",
+    ),
     "test-sites": (
         "cluster/model/nat.py",
         "dataplane/wireguard",
