@@ -1,8 +1,8 @@
 """Unpacks the archive of a volume, as a helper process that is confined to an empty directory.
 
 Invariants: the unpacker never follows a symlink, and only enters directories that it has created.
-It fails on a damaged archive, on a nearly full disk, and on metadata that it cannot or may not
-apply.
+It fails on a damaged archive, on a nearly full disk, on metadata that it cannot or may not apply,
+and if the source of a move sends far more than it has measured.
 Source: xattr(7), acl(5), syncfs(2).
 """
 # ruff: noqa: PTH101, PTH102, PTH108, PTH123, PTH211
@@ -13,7 +13,7 @@ import json
 import os
 import stat
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import IO
 
 from cluster.formats.volumes.record import Action, Extents, Record
@@ -24,11 +24,24 @@ from cluster.linux.confinement import CAP_SETFCAP, FILE_CAPABILITIES, confine, i
 from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 from cluster.linux.pipes import widen_pipe
-from cluster.volumes.source_tree import read_attributes
+from cluster.volumes.source_tree import PAGE_BYTES, entry_bytes, read_attributes, whole_pages
+
+WRITTEN_RATIO_MAX, WRITTEN_SLACK_BYTES = 4, 1024**3
+"""All passes of a move may write this multiple of the measured size, and these further bytes.
+
+The volume is measured while its tasks still write, and a later pass may repeat all of it.
+"""
+_INLINE_BYTES_MAX = 59
+"""Longer symlinks and attributes may need a block."""
 
 
-def main(directory: str) -> None:
-    """Unpack the archive on standard input, and print its `labels` and `is_file` as JSON."""
+def main(directory: str, measured_bytes: str = "") -> None:
+    """Unpack the archive on standard input, and print its `labels` and `is_file` as JSON.
+
+    Args:
+        directory: The destination.
+        measured_bytes: For a move, the size that its untrusted source has stated.
+    """
     hashlib.sha256()  # OpenSSL may read files on first use
     widen_pipe(0)
     confine(image_root(directory), FILE_CAPABILITIES | CAP_SETFCAP, seccomp=file_filter())
@@ -36,8 +49,38 @@ def main(directory: str) -> None:
         raise FileExistsError("the destination is not empty")
     reader = ArchiveReader(sys.stdin.buffer)
     check_space(".", reader.size_bytes)
-    unpack_untrusted(reader.members_untrusted())
+    members = reader.members_untrusted()
+    unpack_untrusted(_limited(members, int(measured_bytes)) if measured_bytes else members)
     sys.stdout.write(json.dumps({"labels": reader.labels, "is_file": reader.is_file}))
+
+
+def _limited(
+    members: Iterable[tuple[Record, Extents]], measured_bytes: int
+) -> Iterator[tuple[Record, Extents]]:
+    """Yield the members, and raise ValueError before they write more than a move may."""
+    left_bytes = WRITTEN_RATIO_MAX * measured_bytes + WRITTEN_SLACK_BYTES
+
+    def spend(size_bytes: int) -> None:
+        nonlocal left_bytes
+        left_bytes -= size_bytes
+        if left_bytes < 0:
+            raise ValueError(
+                "the volume's data and changes are far larger than it was measured. Try again "
+                "when its tasks write less, or stop them first"
+            )
+
+    def counted(extents: Extents) -> Extents:
+        for offset, data in extents:
+            spend(whole_pages(offset % PAGE_BYTES + len(data)))
+            yield offset, data
+
+    for record, extents in members:
+        if not record.is_leaving:
+            attributes = record.attributes.items()
+            extra_bytes = len(record.symlink) + sum(len(k) + len(v) // 2 for k, v in attributes)
+            spend(entry_bytes(record.mode))
+            spend(whole_pages(extra_bytes) if extra_bytes > _INLINE_BYTES_MAX else 0)
+        yield record, counted(extents)
 
 
 def unpack_untrusted(members: Iterable[tuple[Record, Extents]]) -> None:

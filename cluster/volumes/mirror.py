@@ -27,6 +27,7 @@ from cluster.formats.volumes.tar_format import ChangeEncoder, encode_member
 from cluster.linux.file_tree import Entry
 from cluster.volumes.source_tree import (
     CHUNK_BYTES,
+    OPEN_FLAGS,
     REPLACED,
     Chunk,
     entries,
@@ -41,7 +42,6 @@ SMALL_BYTES_MAX = 64 * 1024
 """A file of up to this size is sent whole when it changes, which plain tar can apply."""
 TICK_NS_MAX = 2 * 10**9
 """The coarsest resolution of timestamps. Two changes within one tick may have the same ctime."""
-_OPEN = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _HASH_BYTES = 16
 _TYPE = 0xFFFF
 """The bits of an inode's identity that hold its type."""
@@ -134,7 +134,7 @@ class Mirror:
     def _walk(self, unseen: dict[_Directory, set[str]]) -> Iterator[bytes]:
         """Visit all entries, and leave the copy's other names in `unseen`."""
         parents: list[_Directory] = []
-        for entry in entries():
+        for entry in entries(self._watch_skipped):
             if entry.depth > len(parents):  # in a directory that vanished
                 continue
             if entry.is_leaving:
@@ -151,6 +151,7 @@ class Mirror:
                 elif parent:
                     yield from self._visit_file(parent, entry)
             except _VanishedError:
+                self._watch_skipped(f"{parent.path if parent else ''}/{entry.name}")
                 continue
             if parent in unseen:
                 unseen[parent].discard(entry.name)
@@ -203,7 +204,7 @@ class Mirror:
             self._watch(parent, entry.name, entry.status)
             return
         try:
-            file = os.open(entry.name, _OPEN, dir_fd=entry.parent)
+            file = os.open(entry.name, OPEN_FLAGS, dir_fd=entry.parent)
         except OSError as error:
             raise _vanished_or(error) from None
         try:
@@ -234,7 +235,7 @@ class Mirror:
         if can_settle or not (is_small and known.is_aged and known.has_stamp(entry.status)):
             return False
         try:
-            file = os.open(entry.name, _OPEN, dir_fd=entry.parent)
+            file = os.open(entry.name, OPEN_FLAGS, dir_fd=entry.parent)
             try:
                 content = os.pread(file, known.size_bytes, 0)
             finally:
@@ -402,6 +403,11 @@ class Mirror:
         if self._watched and visited:
             with contextlib.suppress(FileNotFoundError):  # its parent shows that
                 self._watch(visited[0], "", os.lstat(entry.name, dir_fd=entry.parent))
+
+    def _watch_skipped(self, path: str) -> None:
+        """Count a skipped entry as a change: an error such as ESTALE can persist without one."""
+        if self._watched:
+            self.moving_path = self.moving_path or path
 
     def _watch(self, parent: _Directory, name: str, status: os.stat_result) -> None:
         # The traffic of a FIFO sets its ctime, and is not stored.

@@ -6,10 +6,11 @@ Source: lseek(2) for holes, xattr(7).
 """
 # ruff: noqa: PTH115
 
+import contextlib
 import errno
 import os
 import stat
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from cluster.formats.volumes.record import Record
@@ -17,12 +18,14 @@ from cluster.linux.file_tree import Entry, walk
 
 CHUNK_BYTES = 1024 * 1024
 """The unit in which files are read."""
+OPEN_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 SPANS_MAX = 200_000
 """The number of data ranges in a file after which the remaining holes are read as zeros."""
 REPLACED = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ESTALE, errno.ENXIO)
 """The errors that mean that a task has removed or replaced an entry since it was listed."""
 _SECTOR_BYTES = 512
-_PAGE_BYTES = 4096
+_INODE_BYTES = 256
+PAGE_BYTES = 4096
 _HOST_ATTRIBUTES = (
     "security.selinux", "security.SMACK64", "security.ima", "security.evm", "trusted.SGI_ACL_",
 )  # fmt: skip
@@ -42,9 +45,18 @@ class Chunk(NamedTuple):
     """Its bytes without the holes."""
 
 
-def entries() -> Iterator[Entry]:
-    """Yield the entries of the root directory, except sockets, which hold no data."""
-    for entry in walk("/.", _check_error):
+def entries(on_skip: Callable[[str], object] = len) -> Iterator[Entry]:
+    """Yield the entries of the root directory, except sockets, which hold no data.
+
+    Args:
+        on_skip: Called with the name of an entry that seems to have been replaced.
+    """
+
+    def on_error(error: OSError) -> None:
+        _check_error(error)
+        on_skip(str(error.filename))
+
+    for entry in walk("/.", on_error):
         mode = entry.status.st_mode
         if stat.S_ISBLK(mode) or (stat.S_ISCHR(mode) and entry.status.st_rdev):
             reason = "a volume that contains a device file cannot be copied"
@@ -65,13 +77,35 @@ def estimate_size_bytes() -> int:
     """Return the approximate disk space that a copy needs."""
     size_bytes = 0
     linked: set[int] = set()
-    for _, _, status, _, is_leaving in entries():
-        if is_leaving or status.st_ino in linked:
+    for entry in entries():
+        status = entry.status
+        if entry.is_leaving:
             continue
-        size_bytes += _whole_pages(min(status.st_size, status.st_blocks * _SECTOR_BYTES))
-        if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
+        size_bytes += entry_bytes(status.st_mode)
+        if stat.S_ISDIR(status.st_mode) or status.st_ino in linked:
+            continue
+        size_bytes += _data_bytes(entry)
+        if status.st_nlink > 1:
             linked.add(status.st_ino)
     return size_bytes
+
+
+def entry_bytes(mode: int) -> int:
+    """Return the approximate disk space of an entry without its data."""
+    return PAGE_BYTES if stat.S_ISDIR(mode) else _INODE_BYTES
+
+
+def _data_bytes(entry: Entry) -> int:
+    status = entry.status
+    size_bytes = min(status.st_size, status.st_blocks * _SECTOR_BYTES)
+    if size_bytes < status.st_size and stat.S_ISREG(status.st_mode):  # sparse, or compressed
+        with contextlib.suppress(OSError):  # a pass reports the cause
+            file = os.open(entry.name, OPEN_FLAGS, dir_fd=entry.parent)
+            try:
+                size_bytes = sum(end - start for start, end in find_spans(file, status.st_size))
+            finally:
+                os.close(file)
+    return whole_pages(size_bytes)
 
 
 def read_record(entry: Entry, file: int | None, *, has_atime: bool) -> Record:
@@ -128,9 +162,9 @@ def find_spans(file: int, size_bytes: int) -> Spans:
     end = 0
     try:
         while end < size_bytes and (start := os.lseek(file, end, os.SEEK_DATA)) < size_bytes:
-            end = _whole_pages(max(os.lseek(file, start, os.SEEK_HOLE), start + 1))
+            end = whole_pages(max(os.lseek(file, start, os.SEEK_HOLE), start + 1))
             end = size_bytes if len(spans) == SPANS_MAX else min(end, size_bytes)
-            spans.append((start - start % _PAGE_BYTES, end))
+            spans.append((start - start % PAGE_BYTES, end))
     except OSError as error:
         if error.errno != errno.ENXIO:  # no more data
             raise
@@ -166,5 +200,6 @@ def _read_chunk(file: int, ranges: Spans, size_bytes: int) -> Chunk:
     return Chunk(offset, bytes(content), pieces)
 
 
-def _whole_pages(size_bytes: int) -> int:
-    return size_bytes + -size_bytes % _PAGE_BYTES
+def whole_pages(size_bytes: int) -> int:
+    """Round a size up to the unit in which disk space is counted."""
+    return size_bytes + -size_bytes % PAGE_BYTES

@@ -90,8 +90,12 @@ def ended_task_ids(backend: LocalNode) -> set[str]:
     return {task.id for task in ended_tasks(backend)}
 
 
-async def unpack_request(backend: LocalNode, request: web.Request, directory: Path) -> Unpacked:
+async def unpack_request(
+    backend: LocalNode, request: web.Request, directory: Path, measured_bytes: int | None = None
+) -> Unpacked:
     """Unpack the archive in a request's body into an empty directory, verify it, and sync it.
+
+    For `measured_bytes`, see `cluster.volumes.archive.main`.
 
     Raises:
         ConflictError: If the archive is invalid, or cannot be stored.
@@ -106,7 +110,8 @@ async def unpack_request(backend: LocalNode, request: web.Request, directory: Pa
         pipe.close()
         return await helper_result(process)
 
-    async with run_helper(backend, request, "cluster.volumes.archive", directory) as process:
+    limit = "" if measured_bytes is None else str(measured_bytes)
+    async with run_helper(backend, request, "cluster.volumes.archive", directory, limit) as process:
         result = await while_connected(request, write(process))
     try:
         return msgspec.json.decode(result, type=Unpacked)

@@ -284,10 +284,7 @@ class _Mover:
         nodes = self._backend.snapshot().nodes
         for node in (nodes[self._source.id], nodes[self._target.id]):
             if node.description.protocol_level == PREVIOUS_LEVEL:  # COMPAT(0.6): it cannot catch up
-                raise ConflictError(
-                    f"node {node_name(node)} runs an older release. Upgrade it first, or use "
-                    "`hivewire volume export` and `hivewire volume restore`"
-                )
+                raise ConflictError(f"node {node_name(node)} runs an older release: upgrade it")
         present, taken = await volume_names(self._source), await volume_names(self._target)
         names = volume_group(self._backend.snapshot(), self._name, self._source.id, present - taken)
         self._lease.move = replace(self._lease.move, volumes=names)

@@ -157,5 +157,8 @@ async def open_relay(source: NodeApi, target: NodeApi, move: VolumeMove) -> Asyn
         copies = await enter(open_snapshots(source, move.id, wanted))
         await enter(target.request("POST", f"{staging}?size={sum(it.size_bytes for it in copies)}"))
         group = await enter(asyncio.TaskGroup())
-        uploads = {it: _Upload(target, f"{staging}/{it.source}/archive", group) for it in copies}
+        uploads = {
+            it: _Upload(target, f"{staging}/{it.source}/archive?size={it.size_bytes}", group)
+            for it in copies
+        }
         yield Relay(uploads, open_staged)

@@ -168,6 +168,7 @@ async def open_staging(backend: LocalNode, request: web.Request) -> web.StreamRe
 async def receive(backend: LocalNode, request: web.Request) -> web.Response:
     """Unpack the volume archive in the request body into the move's temporary directory.
 
+    For a move, the query parameter `size` is the volume's measured size, which limits the archive.
     The response has the archive's labels. The files are flushed to disk before it.
 
     Raises:
@@ -175,7 +176,8 @@ async def receive(backend: LocalNode, request: web.Request) -> web.Response:
     """
     directory = await _staged(backend, request)
     await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
-    unpacked = await unpack_request(backend, request, directory)
+    measured_bytes = parse_bounded_int(request.query.get("size", ""), UINT64_MAX)
+    unpacked = await unpack_request(backend, request, directory, measured_bytes)
     if unpacked.is_file:
         raise ConflictError("invalid volume archive: expected a directory, not a single file")
     return json_response(unpacked.labels)

@@ -282,3 +282,24 @@ def test_export_of_format_1_is_restored(tmp_path: Path, release: str) -> None:
     assert helper("restore", target, archive, ROOTLESS).stderr == b""
     assert describe(target) == describe(extracted(archive, tmp_path / "tar"))
     assert os.getxattr(target / "directory/file", "user.note") == b"\0\xff"
+
+
+STALE = """
+import errno, os
+from cluster.linux import syscalls
+def stale(function, position):
+    def call(*arguments, **options):
+        if arguments[position] == {name!r}:
+            raise OSError(errno.ESTALE, "Stale file handle", {name!r})
+        return function(*arguments, **options)
+    return call
+os.open, syscalls.open_in_mount = stale(os.open, 0), stale(syscalls.open_in_mount, 1)
+"""
+
+
+@pytest.mark.parametrize("name", ["a", "d"])
+def test_capture_fails_rather_than_omit_an_entry_that_stays_stale(source: Path, name: str) -> None:
+    with Snapshot(source, setup=STALE.format(name=name)) as snapshot:
+        snapshot.next_pass()
+        result = snapshot.ask("capture")
+    assert (result["outcome"], result["path"].lstrip("/")) == ("changed", name)

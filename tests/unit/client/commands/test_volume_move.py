@@ -3,9 +3,12 @@
 import asyncio
 import os
 import re
+import stat
+import tarfile
 from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,13 +16,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.api.admin import volume_relay
+from cluster.api.admin import volume_helpers, volume_relay
 from cluster.api.admin.snapshot_client import SnapshotCopy
 from cluster.api.http.node_client import NodeApi
 from cluster.client.commands.volume import show_move
 from cluster.client.errors import CliError
 from cluster.client.terminal.console import progress_bars
 from cluster.formats.engine_api.json_object import JsonObject
+from cluster.formats.volumes.record import Record
+from cluster.formats.volumes.tar_format import encode_member
 from cluster.model.errors import ConflictError, UnavailableError
 from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.volume import slot_key
@@ -36,6 +41,7 @@ from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.api.caller import serving
 from tests.unit.client.commands.conftest import WORKER
 from tests.unit.client.conftest import Shell
+from tests.unit.prepared_helpers import prepared
 from tests.unit.volumes.exports import archive_of, member
 
 
@@ -182,10 +188,33 @@ async def test_volume_may_grow_until_its_tasks_have_stopped(
     assert await target.size_bytes("data") == 100_000
 
 
+def with_attribute(key: str, value: str = "/", name: str = "file") -> bytes:
+    return member(f"data/{name}", **{f"SCHILY.xattr.{key}": value})
+
+
+def many(kind: bytes, count: int) -> list[bytes]:
+    return [member(f"data/{it}", kind) for it in range(count)]
+
+
+SCATTERED = encode_member(
+    "/file",
+    Record("file", stat.S_IFREG, 0, 0, 0, 0, {}, 2**20),
+    [(it * 4096, it * 4096 + 512) for it in range(30)],
+    [bytes(512)] * 30,
+)
 HOSTILE = {
-    "overlay attribute": {"SCHILY.xattr.trusted.overlay.redirect": "/"},
-    "security attribute": {"SCHILY.xattr.security.any": "/"},
+    "data": ([member("data/file", content=bytes(2**17))], "larger than"),
+    "one sector per block": (list(SCATTERED), "larger than"),
+    "entries": (many(tarfile.FIFOTYPE, 300), "larger than"),
+    "directories": (many(tarfile.DIRTYPE, 30), "larger than"),
+    "attributes": (
+        [with_attribute("user.a", "x" * 99, str(it)) for it in range(30)],
+        "larger than",
+    ),
+    "overlay attribute": ([with_attribute("trusted.overlay.redirect")], "trusted.overlay.redirect"),
+    "security attribute": ([with_attribute("security.any")], "security.any"),
 }
+LITTLE_SLACK = "import cluster.volumes.archive as it; it.WRITTEN_SLACK_BYTES = 2**14"
 
 
 @requires(NAMESPACES)
@@ -193,13 +222,16 @@ HOSTILE = {
 async def test_hostile_source_fails_the_move_and_leaves_nothing(
     shell: Shell, target: VolumeStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
+    members, message = HOSTILE[name]
+
     async def forged(_copy: SnapshotCopy) -> AsyncIterator[bytes]:
-        yield archive_of(member("data/file", **HOSTILE[name]))
+        yield archive_of(*members)
         while True:
             yield bytes(2**16)
 
     monkeypatch.setattr(SnapshotCopy, "next_pass", forged)
-    assert "extended attribute" in await shell.run("volume", "move", "data", "w1", code=1)
+    monkeypatch.setattr(volume_helpers, "helper_command", partial(prepared, LITTLE_SLACK))
+    assert message in await shell.run("volume", "move", "data", "w1", code=1)
     assert not await target.volumes()
     async with asyncio.timeout(30):
         while any("_data" in names for _, names, _ in os.walk(tmp_path / "w1")):
@@ -257,3 +289,18 @@ async def test_move_to_an_older_node_is_refused_before_anything_stops(shell: She
     with patch.object(shell.backend, "snapshot", lambda: replace(current, nodes=nodes)):
         assert "w1 runs an older release" in await shell.run("volume", "move", "data", "w1", code=1)
     assert not shell.backend.snapshot().volume_versions
+
+
+@requires(NAMESPACES)
+@pytest.mark.usefixtures("target")
+async def test_measured_size_covers_all_kinds_of_entries(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root = data_directory(tmp_path / "n1", "data")
+    (root / "sparse").write_bytes(b"x")
+    os.truncate(root / "sparse", 2**30)
+    for number in range(200):
+        (root / f"empty{number}").touch()
+        (root / f"link{number}").hardlink_to(root / "sparse")
+    monkeypatch.setattr(volume_helpers, "helper_command", partial(prepared, LITTLE_SLACK))
+    await shell.run("volume", "move", "data", "w1")
