@@ -331,10 +331,15 @@ class TaskMounts:
 
     def _redirected(self, mount: Mount) -> Path:
         """Return the host path that the source of a bind mount stands for."""
-        requested = Path(normpath(mount.source))
-        if requested.is_relative_to(DOCKER_ROOT):
-            return self._store.docker_root / requested.relative_to(DOCKER_ROOT)
-        return requested
+        return redirected(mount.source, self._store.docker_root)
+
+
+def redirected(source: str, docker_root: Path) -> Path:
+    """Return the host path of a bind mount's source, with `docker_root` for `DOCKER_ROOT`."""
+    requested = Path(normpath(source))
+    if requested.is_relative_to(DOCKER_ROOT):
+        return docker_root / requested.relative_to(DOCKER_ROOT)
+    return requested
 
 
 def _volume_request(mount: Mount, slot: str, stack: str) -> VolumeRequest:

@@ -3,7 +3,7 @@
 It is confined to the source, which it mounts read-only. Its first line of input is the manifest,
 without the size. Each further line is a `Command`. It answers each line on standard output, with
 frames of a length and that many bytes, of which the last is empty. The first answer is the complete
-manifest.
+manifest, and `reads_all_files`.
 
 Invariant: if `CAPTURE` succeeds, the archive that `END` completes has the files as they were when
 that command began, because no entry changed between then and the moment at which it was read.
@@ -110,7 +110,7 @@ def main(source: str, role: str, seed: str) -> None:
         manifest = json.loads(sys.stdin.buffer.readline().decode())
         manifest |= {"size_bytes": estimate_size_bytes(), "is_file": is_file}
         session = _Session(Role(role), manifest, int(seed), cleans_pages=cleans_pages)
-        _answer([json.dumps(manifest).encode()])
+        _answer([json.dumps(manifest | {"reads_all_files": not cleans_pages}).encode()])
         for line in sys.stdin.buffer:
             _answer(session.run(Command(line.decode().strip())))
     except MemoryError:

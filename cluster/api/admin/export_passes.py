@@ -10,12 +10,14 @@ Invariants:
 - No node captures until all have frozen their writers, and each one confirms that its writers were
   frozen until after its capture. All copies thus show the moment of the last freeze.
 - Nothing is sent during the pause, so a slow client cannot extend it.
+- A pause is repeated only until the failed ones add up to the limit, so a node that keeps asking
+  for another cannot hold the tasks of other nodes frozen for more than twice that time.
 - No copy gets its checksum unless the pause has succeeded on all nodes.
 """
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from random import Random
 from typing import Protocol
@@ -24,6 +26,7 @@ from cluster.aio.task_group import ungrouped
 from cluster.aio.waiting import wait_for_event
 from cluster.api.admin.snapshot_client import CaptureError
 from cluster.api.admin.task_pauses import PausedElsewhereError
+from cluster.formats.volumes.export_stream import PAUSE_S
 from cluster.model.errors import ClusterError
 from cluster.volumes.snapshot import Outcome
 
@@ -90,6 +93,7 @@ class Export:
     """Nodes without data, which only excuse the checks of their tasks. They may fail."""
     send: Send
     rng: Random
+    limit_s: float = PAUSE_S
 
     async def send_pass(self) -> None:
         """Send one pass of each copy. They go one by one, so that their bytes are reproducible."""
@@ -102,21 +106,26 @@ class Export:
         Raises:
             ClusterError: If a node fails, or a task or another process could write meanwhile.
         """
+        clock = asyncio.get_running_loop().time
         captures = busy_attempts = 0
+        left_s = self.limit_s
         while True:
             await self.send_pass()
             if not all(it.is_caught_up for it in self.copies):
                 continue
+            began_at = clock()
             try:
                 with ungrouped():
                     return await self._pause()
             except CaptureError as error:
                 captures += 1
-                if error.outcome is not Outcome.TOO_LARGE or captures == CAPTURES_MAX:
+                left_s -= clock() - began_at
+                if error.outcome is not Outcome.TOO_LARGE or captures == CAPTURES_MAX or left_s < 0:
                     raise
             except PausedElsewhereError:
                 busy_attempts += 1
-                if busy_attempts == BUSY_ATTEMPTS_MAX:
+                left_s -= clock() - began_at
+                if busy_attempts == BUSY_ATTEMPTS_MAX or left_s < 0:
                     raise
                 await asyncio.sleep(self.rng.uniform(0, BUSY_DELAY_S))
 
@@ -134,20 +143,8 @@ class Export:
     async def _pause(self) -> Pause:
         clock = asyncio.get_running_loop().time
         counts: list[int] = []
-        all_frozen, all_excused = asyncio.Event(), asyncio.Event()
-        excused: list[Site] = []
-
-        async def excuse(site: Site) -> None:
-            def count() -> None:
-                excused.append(site)
-                if len(excused) == len(self.callers):
-                    all_excused.set()
-
-            with suppress(ClusterError):
-                async with site.paused():
-                    count()
-                    await asyncio.Future[None]()
-            count()
+        failures: list[CaptureError] = []
+        all_frozen = asyncio.Event()
 
         async def capture(site: Site) -> None:
             async with site.paused() as count:
@@ -155,17 +152,43 @@ class Export:
                 if len(counts) == len(self.sites):
                     all_frozen.set()
                 await all_frozen.wait()
-                await site.capture(is_frozen=any(counts))
+                try:
+                    await site.capture(is_frozen=any(counts))
+                except CaptureError as error:  # a canceled capture would end another node's copies
+                    failures.append(error)
 
-        async with asyncio.TaskGroup() as excuses:
-            held = [excuses.create_task(excuse(it)) for it in self.callers]
-            if held:
-                await wait_for_event(all_excused, CALLERS_TIMEOUT_S)
+        async with _excusing(self.callers):
             began_at = clock()
             async with asyncio.TaskGroup() as captures:
                 for site in self.sites:
                     captures.create_task(capture(site))
             duration_s = clock() - began_at
-            for task in held:
-                task.cancel()
+        if failures:
+            raise min(failures, key=lambda it: it.outcome is Outcome.TOO_LARGE)
         return Pause(sum(counts), duration_s)
+
+
+@asynccontextmanager
+async def _excusing(callers: Sequence[Site]) -> AsyncGenerator[None]:
+    """Excuse the checks on some nodes during the block, as far as those nodes respond."""
+    waiting, all_excused = set(range(len(callers))), asyncio.Event()
+
+    def settle(number: int) -> None:
+        waiting.discard(number)
+        if not waiting:
+            all_excused.set()
+
+    async def excuse(number: int) -> None:
+        with suppress(ClusterError):
+            async with callers[number].paused():
+                settle(number)
+                await asyncio.Future[None]()
+        settle(number)
+
+    async with asyncio.TaskGroup() as group:
+        held = [group.create_task(excuse(it)) for it in range(len(callers))]
+        if held:
+            await wait_for_event(all_excused, CALLERS_TIMEOUT_S)
+        yield
+        for task in held:
+            task.cancel()

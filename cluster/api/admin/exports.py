@@ -6,7 +6,7 @@ ends with the manager or the client. See `docs/design/stack-exports.md`.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from urllib.parse import urlencode
@@ -19,7 +19,7 @@ from cluster.aio.task_group import ungrouped
 from cluster.api.admin import snapshot_client
 from cluster.api.admin.export_passes import Export
 from cluster.api.admin.snapshot_client import CaptureError, SnapshotCopy, open_snapshots
-from cluster.api.admin.task_pauses import PauseRequest, hold_pause
+from cluster.api.admin.task_pauses import PauseExpiredError, PauseRequest, hold_pause
 from cluster.api.admin.volume_snapshots import SnapshotRequest
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.interfaces import StoreAndRemote
@@ -34,7 +34,13 @@ from cluster.api.http.request import (
 )
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
-from cluster.control.volumes.exports import image_holders, path_on_node, plan_export, running_tasks
+from cluster.control.volumes.exports import (
+    image_holders,
+    path_on_node,
+    plan_export,
+    running_tasks,
+    stacks_of_volume,
+)
 from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.export_stream import (
     PAUSE_S,
@@ -55,6 +61,7 @@ from cluster.model.errors import (
 )
 from cluster.model.ids import NodeId, new_id
 from cluster.model.node import Node, NodeState, node_name
+from cluster.model.syntax.units import human_size
 from cluster.model.volume import LAST_EXPORTS
 from cluster.state.changes import Change, RecordExport
 from cluster.state.kept_hostnames import hostnames_of_copy
@@ -91,7 +98,10 @@ async def export_stack(backend: StoreAndRemote, request: web.Request) -> web.Str
     sources = [_source(snapshot, *it, label_prefixes=OWNER_PREFIXES) for it in holders]
 
     async def run(session: _Session) -> Summary:
-        copies = await session.open(sources)
+        try:
+            copies = await session.open(sources)
+        except ConflictError as error:
+            raise ConflictError(f"{error}\nTo export the rest, add --exclude NAME") from error
         volumes = [
             structs.replace(volume, size_bytes=copy.size_bytes, labels=copy.labels)
             for volume, copy in zip(plan.volumes, copies, strict=True)
@@ -107,18 +117,15 @@ async def export_stack(backend: StoreAndRemote, request: web.Request) -> web.Str
         await session.send(Event.MANIFEST, msgspec.json.encode(manifest))
         for number, image in enumerate(plan.images):
             await _send_image(backend, session, number, image)
-        export = session.export(copies, limit_s, {})
-        await export.send_pass()  # it may take hours, so only then are the tasks listed
-        export = session.export(copies, limit_s, running_tasks(backend.snapshot(), stack))
-        summary = await session.capture(export, "to export the rest, add --exclude")
+        summary = await session.copy(limit_s, [stack], "to export the rest, add --exclude")
         latest = plan_export(await fresh_snapshot(backend), stack, exclusions)
         if changed := sorted({it[0] for it in latest.data_writers ^ plan.data_writers}):
             raise ConflictError(
                 f"the node, replicas or image of {', '.join(changed)} changed during the export: "
                 "try again"
             )
-        await export.send_rest()
-        return summary
+        await session.export().send_rest()
+        return structs.replace(summary, read_only=plan.read_only)
 
     return await _respond(backend, request, run)
 
@@ -140,13 +147,14 @@ async def export_volume(backend: StoreAndRemote, request: web.Request) -> web.St
         raise UnimplementedError(f"node {node_name(node)} runs a release that cannot pause tasks")
 
     async def run(session: _Session) -> Summary:
-        copies = await session.open([_source(snapshot, node, name, is_live=is_live)])
-        export = session.export(copies, limit_s, {})
-        summary = Summary(backend.now())
-        await export.send_pass()
-        if not is_live:
-            summary = await session.capture(export, "if its files are independent, add --live")
-        await export.send_rest()
+        await session.open([_source(snapshot, node, name, is_live=is_live)])
+        if is_live:
+            summary = Summary(backend.now())
+            await session.export().send_pass()
+        else:
+            alternative = "if its files are independent, add --live"
+            summary = await session.copy(limit_s, stacks_of_volume(snapshot, name), alternative)
+        await session.export().send_rest()
         return summary
 
     return await _respond(backend, request, run)
@@ -260,6 +268,7 @@ class _Session:
         self._write = write
         self._stack = stack
         self._copies: dict[NodeId, tuple[NodeApi, list[SnapshotCopy]]] = {}
+        self._ordered: list[SnapshotCopy] = []
         self._needed: list[NodeId] = []
 
     async def open(self, sources: Sequence[tuple[Node, SnapshotRequest]]) -> list[SnapshotCopy]:
@@ -271,12 +280,12 @@ class _Session:
             opening = open_snapshots(api, new_id(self._backend.rng), wanted)
             self._copies[node.id] = api, await self._stack.enter_async_context(opening)
         opened = {(key, it.source): it for key, (_, own) in self._copies.items() for it in own}
-        return [opened[node.id, it.source] for node, it in sources]
+        self._ordered = [opened[node.id, it.source] for node, it in sources]
+        return self._ordered
 
-    def export(
-        self, copies: Sequence[SnapshotCopy], limit_s: float, tasks: Mapping[NodeId, Sequence[str]]
-    ) -> Export:
-        """Return the export of the open copies. The checks of `tasks` are excused."""
+    def export(self, limit_s: float = PAUSE_S, stacks: Collection[str] = ()) -> Export:
+        """Return the export of the open copies. Its pause excuses the checks of `stacks`."""
+        tasks = running_tasks(self._backend.snapshot(), stacks)
 
         def site(api: NodeApi, own: Sequence[SnapshotCopy]) -> _NodeSite:
             sources = tuple(it.source for it in own)
@@ -286,17 +295,31 @@ class _Session:
         nodes = self._backend.snapshot().nodes.values()
         others = [it for it in nodes if it.id in tasks and it.id not in self._copies]
         return Export(
-            copies,
+            self._ordered,
             [site(api, own) for api, own in self._copies.values()],
             [site(NodeApi(self._backend, it), ()) for it in others if it.state is NodeState.READY],
             lambda number, data: self.send(Event.VOLUME, data, number),
             self._backend.rng,
+            limit_s,
         )
 
-    async def capture(self, export: Export, alternative: str) -> Summary:
-        """Run the pause of an export. `alternative` is a remedy for files that keep changing."""
+    async def copy(self, limit_s: float, stacks: Collection[str], alternative: str) -> Summary:
+        """Send the passes, and run the pause. `alternative` is a last remedy for its failure."""
+        await self.export().send_pass()  # it may take hours, so only then are the tasks listed
         try:
-            pause = await export.capture_moment()
+            pause = await self.export(limit_s, stacks).capture_moment()
+        except PauseExpiredError as error:
+            lines = [
+                f"A pause reads all of {it.source} ({human_size(it.size_bytes)}), because it is "
+                "not on ext4, XFS or Btrfs."
+                for it in self._ordered
+                if it.reads_all_files
+            ]
+            remedy = (
+                f"Raise --max-pause, up to {PAUSE_S_MAX:g}s, stop the services that write to this "
+                f"data or, {alternative}"
+            )
+            raise ConflictError("\n".join((str(error), *lines, remedy))) from error
         except CaptureError as error:
             raise ConflictError(f"{error}. Stop the writer or, {alternative}") from error
         return Summary(self._backend.now() - pause.duration_s, pause.tasks, pause.duration_s)

@@ -116,6 +116,7 @@ class SnapshotCopy:
         """The approximate disk space that the copy needs."""
         self.labels = found.labels
         self.is_file = found.is_file
+        self.reads_all_files = found.reads_all_files
         self._passes_bytes: list[int] = []
 
     @property

@@ -16,6 +16,7 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
+from cluster.aio.task_group import ungrouped
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.local_node import LocalNode, require_agent
 from cluster.api.http.node_client import NodeApi
@@ -23,7 +24,6 @@ from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
 from cluster.control.volumes.exports import is_system_source
-from cluster.formats.volumes.driver import BoundDirectory, backing
 from cluster.formats.volumes.export_stream import PAUSE_S_MAX
 from cluster.model.container import MountKind
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
@@ -33,6 +33,7 @@ from cluster.model.task import Task, is_standalone, task_name
 from cluster.model.templates import expand, is_template, values_of
 from cluster.model.volume import mounts_of
 from cluster.runtime.base import PauseError
+from cluster.volumes.mounts import redirected
 
 PAUSE_PATH = "/hivewire/task-pauses"
 EXCUSE_MARGIN_S = 5.0
@@ -60,10 +61,15 @@ class PauseEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     frozen_tasks: Annotated[int, msgspec.Meta(ge=0, le=2**20)] = 0
     error: str = ""
     is_busy: bool = False
+    is_expired: bool = False
 
 
 class PausedElsewhereError(ConflictError):
     """Another export has paused one of the tasks."""
+
+
+class PauseExpiredError(ConflictError):
+    """A pause has reached its limit."""
 
 
 @routes.post(PAUSE_PATH + "/{id}")
@@ -86,9 +92,14 @@ async def pause(backend: LocalNode, request: web.Request) -> web.StreamResponse:
                 await write(msgspec.json.encode(PauseEvent(count)) + b"\n")
                 await wait_for_event(has_ended, wanted.limit_s if count else None)
         except ClusterError as error:
-            last = PauseEvent(error=str(error), is_busy=isinstance(error, PausedElsewhereError))
+            last = PauseEvent(
+                error=str(error),
+                is_busy=isinstance(error, PausedElsewhereError),
+                is_expired=isinstance(error, PauseExpiredError),
+            )
         if not last.error and not has_ended.is_set():
-            last = PauseEvent(error=f"the pause reached its limit, {wanted.limit_s:g} s")
+            cause = f"the pause reached its limit, {wanted.limit_s:g} s"
+            last = PauseEvent(error=cause, is_expired=True)
         await write(msgspec.json.encode(last) + b"\n")
 
     if ends.setdefault(key, has_ended) is not has_ended:
@@ -116,19 +127,27 @@ async def _paused(backend: LocalNode, wanted: PauseRequest) -> AsyncGenerator[in
     running = [key for key, (pid, _) in before.items() if pid]
     with ExitStack() as excuse:
         excuse.enter_context(local.excusing_checks({*running, *wanted.callers}))
-        timer = asyncio.get_running_loop().call_later(
-            wanted.limit_s + EXCUSE_MARGIN_S, excuse.close
-        )
+        loop = asyncio.get_running_loop()
+        due_at = loop.time() + wanted.limit_s
+        timer = loop.call_at(due_at + EXCUSE_MARGIN_S, excuse.close)
         excuse.callback(timer.cancel)
         try:
             async with local.runtime.paused(running, wanted.limit_s):
                 yield len(running)
                 after = await writers.runs()
         except PauseError as error:
-            kind = PausedElsewhereError if error.is_busy else ConflictError
-            raise kind(f"task {writers.names[error.task_id]} {error}") from error
+            cause = f"task {writers.names[error.task_id]} {error}"
+            raise _failure(
+                cause, is_busy=error.is_busy, is_expired=loop.time() >= due_at
+            ) from error
     if started := [key for key, run in after.items() if any(run) and run != before.get(key)]:
         raise ConflictError(f"task {writers.names[started[0]]} started during the pause")
+
+
+def _failure(cause: str, *, is_busy: bool, is_expired: bool) -> ConflictError:
+    if is_busy:
+        return PausedElsewhereError(cause)
+    return PauseExpiredError(cause) if is_expired else ConflictError(cause)
 
 
 class _Writers:
@@ -172,15 +191,15 @@ class _Writers:
         return {it for it in sources if not is_system_source(it)}
 
     async def _place(self, source: str) -> PurePosixPath:
-        """Return a host path without symlinks, or the name of a volume that is no host path."""
+        """Return the host path of a source without symlinks, or else the source itself."""
         if source not in self._places:
             volumes, place = self._backend.volumes, source
             with suppress(ClusterError, OSError):  # another task's volume or disk may be missing
-                if not source.startswith("/"):
-                    bound = backing((await volumes.find(source)).options)
-                    place = bound.path if isinstance(bound, BoundDirectory) else source
-                if place.startswith("/"):
-                    place = (await volumes.storage.locate(place)).path
+                if source.startswith("/"):
+                    place = str(redirected(source, volumes.docker_root))
+                else:
+                    place = await volumes.source_path(source, {})
+                place = (await volumes.storage.locate(place)).path
             self._places[source] = PurePosixPath(place)
         return self._places[source]
 
@@ -190,29 +209,32 @@ async def hold_pause(node: NodeApi, pause_id: str, wanted: PauseRequest) -> Asyn
     """Pause the writers on a node during the block, and yield their number.
 
     Raises:
-        ClusterError: If they cannot be frozen or, after the block, if one could write meanwhile.
+        ClusterError: If they cannot be frozen, or if one could write during the block. The block
+            is canceled as soon as the pause reaches its limit.
     """
 
     async def body() -> AsyncIterator[bytes]:
         yield msgspec.json.encode(wanted)
 
+    async def read_event() -> PauseEvent:
+        return _read_event_untrusted(node, await anext(events, b""))
+
     path = f"{PAUSE_PATH}/{pause_id}"
     async with node.request("POST", path, body(), "application/json") as response:
         events = lines(response)
-        count = _read_event_untrusted(node, await anext(events, b"")).frozen_tasks
-        try:
-            yield count
-        except BaseException as error:
-            verdict = b""
-            with suppress(ClusterError, TimeoutError):
-                async with asyncio.timeout(ABORT_TIMEOUT_S):
-                    await node.post(f"{path}/end", {})
-                    verdict = await anext(events, b"")
-            if verdict and isinstance(error, ClusterError):
-                _read_event_untrusted(node, verdict)  # an early thaw explains a failed capture
-            raise
-        await node.post(f"{path}/end", {})
-        _read_event_untrusted(node, await anext(events, b""))
+        count = (await read_event()).frozen_tasks
+        with ungrouped():
+            async with asyncio.TaskGroup() as group:
+                verdict = group.create_task(read_event())
+                try:
+                    yield count
+                except BaseException:
+                    with suppress(ClusterError, TimeoutError):
+                        async with asyncio.timeout(ABORT_TIMEOUT_S):
+                            await node.post(f"{path}/end", {})
+                            await asyncio.wait([verdict])
+                    raise
+                await node.post(f"{path}/end", {})
 
 
 def _read_event_untrusted(node: NodeApi, line: bytes) -> PauseEvent:
@@ -221,6 +243,6 @@ def _read_event_untrusted(node: NodeApi, line: bytes) -> PauseEvent:
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise UnavailableError(f"node {node.name} sent an invalid response") from error
     if event.error:
-        kind = PausedElsewhereError if event.is_busy else ConflictError
-        raise kind(f"node {node.name}: {loggable(event.error)}")
+        cause = f"node {node.name}: {loggable(event.error)}"
+        raise _failure(cause, is_busy=event.is_busy, is_expired=event.is_expired)
     return event

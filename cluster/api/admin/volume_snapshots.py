@@ -43,6 +43,7 @@ from cluster.model.errors import (
     InvalidArgumentError,
     NotFoundError,
 )
+from cluster.volumes.mounts import redirected
 from cluster.volumes.snapshot import FRAME, Command, Role
 
 SNAPSHOT_PATH = "/hivewire/volume-snapshots"
@@ -72,6 +73,8 @@ class SessionEvent(msgspec.Struct, omit_defaults=True):
     size_bytes: int = 0
     labels: dict[str, str] = {}
     is_file: bool = False
+    reads_all_files: bool = False
+    """Whether the source's file system has no timestamps that let a pass skip a file."""
     error: str = ""
 
 
@@ -126,8 +129,12 @@ class Session:
                     left_bytes -= len(chunk)
                     yield chunk
             return
-        await helper_result(self._process)
-        raise ConflictError("the helper process ended early")
+        cause = "the helper process ended early"
+        try:
+            await helper_result(self._process)
+        except ConflictError as error:
+            cause = str(error)
+        raise ConflictError(f"failed to copy {self._wanted.source}: {cause}")
 
     async def _check_source(self) -> None:
         """Fail if the source was removed or replaced: the helper would go on with the old one."""
@@ -192,7 +199,7 @@ async def start_snapshot(
 
 async def _host_path(backend: LocalNode, source: str) -> Path:
     storage = backend.volumes.storage
-    path = Path((await storage.locate(source)).path)
+    path = Path((await storage.locate(redirected(source, backend.volumes.docker_root))).path)
     data_root = backend.volumes.docker_root.parent
     if path.is_relative_to(data_root) or data_root.is_relative_to(path):
         raise ForbiddenError(f"failed to copy {source}: it overlaps the daemon's own files")

@@ -19,6 +19,7 @@ from cluster.client.errors import ApiError, CliError
 from cluster.client.names import stack_argument
 from cluster.client.terminal.options import client
 from cluster.client.terminal.output import echo
+from cluster.client.terminal.output_file import standard_output
 from cluster.client.terminal.transfer import transfer_progress
 from cluster.client.terminal.values import duration_ns
 from cluster.formats.volumes.export_stream import HEADER, PAUSE_S, Event, Receipt, Summary
@@ -117,28 +118,30 @@ def export(*, name: str, exclusions: tuple[str, ...], max_pause_ns: int) -> None
     query = {"exclude": json.dumps(exclusions), "max_pause": str(max_pause_ns / 1e9)}
     encoder = StackEncoder()
     with (
-        _explained(f"stack {name}"),
+        _archive_output(f"stack {name}") as output,
         daemon.stream(f"{_PATH}/stacks/{segment(name)}", query) as response,
     ):
         events = _Events(response)
         try:
-            manifest, size_bytes = _write_stack(iter(events), encoder)
+            manifest, size_bytes = _write_stack(iter(events), encoder, output)
         except CliError as error:
             with suppress(OSError):
-                sys.stdout.buffer.write(encoder.fail(str(error)))
+                output.write(encoder.fail(str(error)))
             raise
     _confirm(daemon, events.summary, [(it.name, it.node_id) for it in manifest.volumes])
     contents = f"{_count(len(manifest.volumes), 'volume')}, {_count(len(manifest.images), 'image')}"
     _report(f"stack {name} ({contents}, {human_size(size_bytes)})", events.summary)
     if manifest.excluded:
         echo(f"Excluded {', '.join(manifest.excluded)}.", err=True)
+    if read_only := ", ".join(events.summary.read_only):
+        echo(f"Left out {read_only}, which the stack only reads. See `volume export`.", err=True)
 
 
 def _write_stack(
-    events: Iterator[tuple[Event, int, bytes]], encoder: StackEncoder
+    events: Iterator[tuple[Event, int, bytes]], encoder: StackEncoder, output: IO[bytes]
 ) -> tuple[StackManifest, int]:
     """Write the archive, and return its manifest and size."""
-    write = sys.stdout.buffer.write
+    write = output.write
     manifest = msgspec.json.decode(next(events)[2], type=StackManifest)
     size_bytes = write(encoder.begin(manifest))
     total_bytes = sum(it.size_bytes for it in manifest.volumes)
@@ -166,24 +169,26 @@ def export_volume(
     """Write a node's volume to standard output, and verify it meanwhile."""
     hostnames = daemon.get(_HOSTNAMES_PATH, {"volume": name, "node": node}).fields()
     query = {"node": node, "live": str(is_live), "max_pause": str(max_pause_ns / 1e9)}
-    with _explained(f"volume {name}"):
+    with _archive_output(f"volume {name}") as output:
         try:
             with daemon.stream(f"{_PATH}/volumes/{segment(name)}", query) as response:
                 events = _Events(response)
                 archive = io.BufferedReader(_Payloads(events), EXTENT_BYTES_MAX)
-                reader = _write_volume(archive, name, hostnames)
+                reader = _write_volume(archive, output, name, hostnames)
         except ApiError as error:
             if error.status not in _NO_ROUTE:
                 raise
-            reader = _export_without_pause(daemon, name, node, hostnames, is_live=is_live)
+            reader = _export_without_pause(daemon, output, name, node, hostnames, is_live=is_live)
             events = None
     if events and not is_live:
         _confirm(daemon, events.summary, [(name, node)])
     _report(f"{name} ({human_size(reader.tell())})", events.summary if events else Summary(0))
 
 
-def _write_volume(archive: IO[bytes], name: str, hostnames: dict[str, object]) -> ArchiveReader:
-    reader = ArchiveReader(archive, sys.stdout.buffer.write)
+def _write_volume(
+    archive: IO[bytes], output: IO[bytes], name: str, hostnames: dict[str, object]
+) -> ArchiveReader:
+    reader = ArchiveReader(archive, output.write)
     if reader.hostnames != hostnames:  # a restore would give them to replicas
         raise ValueError("the node has changed the hostnames in the archive")
     with transfer_progress(f"Exporting {name}", reader.size_bytes) as advance:
@@ -195,13 +200,19 @@ def _write_volume(archive: IO[bytes], name: str, hostnames: dict[str, object]) -
 
 # COMPAT(0.6): its managers and nodes cannot pause, so any task that had the volume is a change.
 def _export_without_pause(
-    daemon: Client, name: str, node: str, hostnames: dict[str, object], *, is_live: bool
+    daemon: Client,
+    output: IO[bytes],
+    name: str,
+    node: str,
+    hostnames: dict[str, object],
+    *,
+    is_live: bool,
 ) -> ArchiveReader:
     path = f"/hivewire/nodes/{segment(node)}/hivewire/volume-exports/{segment(name)}"
     before = daemon.get(f"{path}/users")
     query = {"hostnames": json.dumps(hostnames), "live": str(is_live)}
     with daemon.stream(f"{path}/archive", query) as response:
-        reader = _write_volume(response, name, hostnames)
+        reader = _write_volume(response, output, name, hostnames)
     is_consistent = False
     try:
         started = {*daemon.get(f"{path}/users").texts("All")} - {*before.texts("All")}
@@ -218,11 +229,11 @@ def _export_without_pause(
 
 
 @contextmanager
-def _explained(subject: str) -> Generator[None]:
-    """Flush the archive after the block, and turn any failure into one message."""
+def _archive_output(subject: str) -> Generator[IO[bytes]]:
+    """Yield standard output, and turn any failure into one message."""
     try:
-        yield
-        sys.stdout.buffer.flush()
+        with standard_output() as output:
+            yield output
     except (CliError, ValueError, OSError, msgspec.MsgspecError) as error:
         raise CliError(f"failed to export {subject}: {error}\nThe file is unusable.") from error
 

@@ -5,9 +5,12 @@ excluded it. Only tmpfs, sockets, devices and the files of a single task do not 
 Source: `docs/design/stack-exports.md`.
 """
 
+import glob
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from fnmatch import fnmatchcase
 from posixpath import normpath
 
 from cluster.formats.volumes.stack_archive import (
@@ -24,6 +27,7 @@ from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.node import Node, NodeState, Role, go_architecture, node_name
 from cluster.model.service import Service
+from cluster.model.task import TaskState
 from cluster.model.templates import expand, is_template
 from cluster.model.volume import (
     LAST_EXPORTS,
@@ -32,11 +36,14 @@ from cluster.model.volume import (
     is_per_task,
     is_system_path,
     local_mounts,
+    volume_name,
 )
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volume_moves import locked_nodes
-from cluster.state.volumes import all_bindings, may_be_running
+from cluster.state.volumes import all_bindings, bindings_of, may_be_running
+
+_PLACEHOLDER = re.compile(r"\{\{.*?\}\}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +54,8 @@ class ExportPlan:
     volumes: tuple[ExportedVolume, ...]
     images: tuple[str, ...]
     excluded: tuple[str, ...]
+    read_only: tuple[str, ...]
+    """The volumes that are left out because no service of the stack writes to them."""
 
     @property
     def data_writers(self) -> set[tuple[str, str, str, int, str]]:
@@ -80,7 +89,7 @@ def plan_export(snapshot: Snapshot, stack: str, exclusions: Collection[str]) -> 
     for binding in bindings:
         if binding.volume not in unwanted:
             copies[binding.volume, binding.node].append(binding)
-    obstacles = dict(_unbound_data(services, bindings))
+    obstacles = dict(_unbound_data(snapshot, services, bindings))
     names = {*obstacles, *(it.volume for it in bindings)}
     for (name, _), found in copies.items():
         if cause := _obstacle(snapshot, found[0]):
@@ -96,6 +105,7 @@ def plan_export(snapshot: Snapshot, stack: str, exclusions: Collection[str]) -> 
         tuple(_volume(snapshot, services, found) for _, found in sorted(copies.items())),
         tuple(sorted(local - unwanted_images)),
         tuple(sorted((names & unwanted) | unwanted_images)),
+        tuple(sorted(_read_only_volumes(services) - names - unwanted)),
     )
 
 
@@ -113,10 +123,17 @@ def is_system_source(source: str) -> bool:
     return source.startswith("/") and is_system_path(source)
 
 
-def running_tasks(snapshot: Snapshot, stack: str) -> dict[NodeId, list[TaskId]]:
-    """Return the tasks of a stack that may be running, by node."""
+def stacks_of_volume(snapshot: Snapshot, volume: str) -> set[str]:
+    """Return the stacks whose replicas are bound to a volume."""
+    names = {it.service for it in bindings_of(snapshot, volume)}
+    specs = (it.spec for it in snapshot.services.values() if it.spec.name in names)
+    return {it.labels[STACK_LABEL] for it in specs if STACK_LABEL in it.labels}
+
+
+def running_tasks(snapshot: Snapshot, stacks: Collection[str]) -> dict[NodeId, list[TaskId]]:
+    """Return the tasks of some stacks that may be running, by node."""
     found = defaultdict[NodeId, list[TaskId]](list)
-    for service in _services_of(snapshot, stack).values():
+    for service in (it for stack in stacks for it in _services_of(snapshot, stack).values()):
         for task in snapshot.tasks.by_service.get(service.id, NO_TASKS).values():
             if task.node and may_be_running(task):
                 found[task.node].append(task.id)
@@ -150,6 +167,14 @@ def _data_mounts(service: Service) -> Iterator[Mount]:
             yield mount
 
 
+def _read_only_volumes(services: Mapping[str, Service]) -> set[str]:
+    """Return the named volumes that the services mount only for reading."""
+    mounts = (it for service in services.values() for it in service.spec.task.mounts)
+    named = {it.source for it in mounts if it.kind is MountKind.VOLUME and it.is_read_only}
+    written = {it.source for service in services.values() for it in _data_mounts(service)}
+    return {it for it in named - written if not is_per_task(it)}
+
+
 def _bindings(snapshot: Snapshot, services: Mapping[str, Service]) -> Iterator[VolumeBinding]:
     """Yield the bindings of the services, and those that they inherit once they first run."""
     existing = {it.spec.name for it in snapshot.services.values()}
@@ -166,32 +191,47 @@ def _bindings(snapshot: Snapshot, services: Mapping[str, Service]) -> Iterator[V
 
 
 def _unbound_data(
-    services: Mapping[str, Service], bindings: Collection[VolumeBinding]
+    snapshot: Snapshot, services: Mapping[str, Service], bindings: Collection[VolumeBinding]
 ) -> Iterator[tuple[str, str]]:
     """Yield each source that may hold data although no node is bound to it, with the reason."""
-    bound = {it.volume for it in bindings}
-    with_paths = {it.service for it in bindings if it.volume.startswith("/")}
     for name, service in services.items():
         local = local_mounts(service.spec.task, service.spec.settings)
         for mount in _data_mounts(service):
             # A local volume has no binding only until its first task.
-            if mount.source in bound or mount in local:
+            if mount in local or _is_covered(snapshot, service, mount, bindings):
                 continue
             if not is_node_directory(dict(mount.driver_options)):
                 yield mount.source, "it is on a file server, where other hosts can write to it"
             elif service.spec.settings.node_bound is False:
                 yield mount.source, f"{name} has the label {NODE_BOUND_LABEL}=false"
-            elif not (is_template(mount.source) and name in with_paths):
+            else:
                 cause = "it is a single file, is on a file server, or was never used"
                 remedy = f"Mount it read-only, or give {name} the label {NODE_BOUND_LABEL}=true"
                 yield mount.source, f"{cause}. {remedy}"
+
+
+def _is_covered(
+    snapshot: Snapshot, service: Service, mount: Mount, bindings: Collection[VolumeBinding]
+) -> bool:
+    """Return whether a mount's source is bound, and on each node where a task now writes to it.
+
+    The same name on another node is other data, even if another service is bound to it there.
+    """
+    pattern = "*".join(map(glob.escape, _PLACEHOLDER.split(mount.source)))
+    copies = {(it.volume, it.node) for it in bindings if fnmatchcase(it.volume, pattern)}
+    return bool(copies) and all(
+        (volume_name(task, mount), task.node) in copies
+        for task in snapshot.tasks.by_service.get(service.id, NO_TASKS).values()
+        if task.status.state is TaskState.RUNNING and mount in task.spec.mounts
+    )
 
 
 def _obstacle(snapshot: Snapshot, binding: VolumeBinding) -> str:
     """Return why a copy cannot be read now, or an empty string."""
     node = snapshot.nodes.get(binding.node)
     if node is None:
-        return f"its node {binding.node_name} was removed"
+        release = f"hivewire volume release --node {binding.node_name} {binding.volume}"
+        return f"its node {binding.node_name} was removed. Restore that copy, or run `{release}`"
     if node.state is NodeState.DOWN:
         return f"its node {node_name(node)} is down"
     if node.description.protocol_level < LAST_EXPORTS.level:  # COMPAT(0.6): it cannot pause.

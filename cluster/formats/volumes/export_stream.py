@@ -39,6 +39,8 @@ class Summary(msgspec.Struct, frozen=True):
     paused_tasks: int = 0
     pause_s: float = 0.0
     """An upper bound for the time during which any of these tasks was frozen."""
+    read_only: tuple[str, ...] = ()
+    """The volumes that are left out because the stack only reads them."""
 
 
 class Receipt(msgspec.Struct, frozen=True):

@@ -21,6 +21,7 @@ class Node:
         self.name = name
         self.world = world
         self.passes = 0
+        self.is_interrupted = False
 
     @property
     def is_caught_up(self):
@@ -32,6 +33,7 @@ class Node:
             raise faults.pop()
 
     async def next_pass(self):
+        assert not self.is_interrupted
         await self.step("pass")
         self.passes += 1
         yield b"pass"
@@ -55,13 +57,18 @@ class Node:
         assert is_frozen
         assert self.name in self.world.frozen
         assert self.world.moments[-1] >= set("abc")
-        await self.step("capture")
+        try:
+            await self.step("capture")
+        except asyncio.CancelledError:
+            self.is_interrupted = True
+            raise
 
 
 class World:
     """Three nodes with data, and the node `caller` without."""
 
-    def __init__(self, seed, faults=None):
+    def __init__(self, seed, faults=None, limit_s=300):
+        self.limit_s = limit_s
         self.rng = Random(seed)
         self.faults = faults or {}
         self.frozen, self.moments, self.sent = set(), [], []
@@ -73,7 +80,7 @@ class World:
 
     async def export(self):
         nodes = [Node(name, self) for name in "abc"]
-        export = Export(nodes, nodes, [Node("caller", self)], self.send, self.rng)
+        export = Export(nodes, nodes, [Node("caller", self)], self.send, self.rng, self.limit_s)
         await export.send_pass()
         pause = await export.capture_moment()
         await export.send_rest()
@@ -129,3 +136,18 @@ async def test_cancellation_thaws_all_nodes(seed):
         async with asyncio.timeout(Random(seed).uniform(3, 9)):
             await world.export()
     assert not world.frozen
+
+
+@pytest.mark.parametrize("seed", range(5))
+@virtual
+async def test_repeated_pause_interrupts_no_capture_of_another_node(seed):
+    faults = {("b", "capture"): [CaptureError("db", Outcome.TOO_LARGE, "")] * 2}
+    assert (await World(seed, faults).export()).tasks == 3
+
+
+@virtual
+async def test_node_cannot_have_the_others_paused_for_long_by_claiming_to_be_busy():
+    world = World(0, {("b", "thaw"): [PausedElsewhereError("busy")] * 9}, limit_s=3)
+    with pytest.raises(PausedElsewhereError):
+        await world.export()
+    assert sum(it >= set("abc") for it in world.moments) == 2

@@ -1,6 +1,12 @@
 """What `stack export` includes, refuses and pauses, with real volume stores and fake tasks."""
 
 import asyncio
+import errno
+import subprocess
+import sys
+import tempfile
+from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
@@ -8,12 +14,15 @@ from click.testing import CliRunner
 from cluster.api.admin import snapshot_client
 from cluster.cli.root import main
 from cluster.formats.volumes.stack_archive import StackDecoder
+from cluster.linux import syscalls
 from cluster.model.ids import TaskId
-from cluster.model.task import Task
+from cluster.model.task import Task, TaskState, TaskStatus
 from cluster.model.volume import VolumeBinding, VolumeMove
 from cluster.state.changes import BeginMove, DeleteNode, PutTask, PutVolumeBinding
+from cluster.volumes.catalog import data_directory
 from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.client.commands.conftest import CREATE_SERVICE, WORKER
+from tests.unit.prepared_helpers import failing
 
 pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
 NFS = (
@@ -39,8 +48,9 @@ def own_node(shell):
     return shell.backend.membership().node
 
 
-async def create(shell, *mounts, name="shop_db", stack="shop"):
-    options = [f"--name={name}", "--replicas=0", f"--label=com.docker.stack.namespace={stack}"]
+async def create(shell, *mounts, name="shop_db", stack="shop", labels=()):
+    labels = [f"com.docker.stack.namespace={stack}", *labels]
+    options = [f"--name={name}", "--replicas=0", *(f"--label={it}" for it in labels)]
     await shell.run(*CREATE_SERVICE, *options, *(f"--mount={it}" for it in mounts), "nginx")
 
 
@@ -55,9 +65,13 @@ async def create_database(shell):
     await bind(shell, "shop_db")
 
 
-async def start_task(shell, name):
+def task_of(shell, name, node, **fields):
     (service,) = (it for it in shell.backend.snapshot().services.values() if it.spec.name == name)
-    task = Task(TaskId(name), service.id, name, service.spec.task, slot=1, node=own_node(shell))
+    return Task(TaskId(name), service.id, name, service.spec.task, slot=1, node=node, **fields)
+
+
+async def start_task(shell, name):
+    task = task_of(shell, name, own_node(shell))
     await shell.backend.commit([PutTask(task)])
     await shell.backend.start(task)
 
@@ -163,3 +177,107 @@ async def test_change_during_the_pause_fails_the_export(shell, monkeypatch, even
     with pytest.raises(ValueError, match=cause):
         manifest_of(result)
     assert "never" in await shell.run("volume", "ls", "--filter=name=shop_db")
+
+
+async def test_unbound_copy_is_named_although_another_node_has_a_bound_one(shell):
+    await create_database(shell)
+    await create(shell, "src=shop_db,dst=/d", name="shop_web", labels=["hivewire.node-bound=false"])
+    running = TaskStatus(TaskState.RUNNING)
+    await shell.backend.commit(
+        [PutTask(task_of(shell, "shop_web", own_node(shell), status=running))]
+    )
+    await export(shell)
+    await shell.backend.commit([PutTask(task_of(shell, "shop_web", WORKER.id, status=running))])
+    assert "shop_db: shop_web has the label" in (await export(shell, code=1)).stderr
+
+
+async def test_unbound_path_with_a_template_is_named_beside_a_bound_one(shell, tmp_path):
+    (tmp_path / "files-1").mkdir()
+    file, directory = "/srv/{{.Task.Slot}}.db", f"{tmp_path}/files-{{{{.Task.Slot}}}}"
+    await create(shell, f"type=bind,src={file},dst=/a", f"type=bind,src={directory},dst=/b")
+    await bind(shell, f"{tmp_path}/files-1")
+    assert f"{file}: it is a single file" in (await export(shell, code=1)).stderr
+    assert len(manifest_of(await export(shell, f"--exclude={file}")).volumes) == 1
+
+
+async def test_volume_that_the_stack_only_reads_is_named(shell):
+    await create_database(shell)
+    await create(shell, "src=shop_db,dst=/data,ro", "src=maps,dst=/maps,ro", name="shop_web")
+    assert "Left out maps, which" in (await export(shell)).stderr
+    assert "Left out" not in (await export(shell, "--exclude=maps")).stderr
+
+
+async def test_volume_with_a_file_that_cannot_be_copied_is_named(shell, tmp_path):
+    await create_database(shell)
+    disk = data_directory(tmp_path / "n1", "shop_db") / "disk"
+    disk.mkdir()
+    syscalls.mount("none", str(disk), "tmpfs", 0)
+    try:
+        refusal = (await export(shell, code=1)).stderr
+    finally:
+        syscalls.unmount(str(disk), syscalls.MNT_DETACH)
+    assert "failed to copy shop_db: " in refusal
+    assert "--exclude" in refusal
+
+
+@pytest.mark.parametrize("source", ["{root}/volumes/shop_db/_data", "/var/lib/docker/volumes"])
+async def test_task_that_binds_the_directory_of_a_volume_is_paused(shell, source):
+    await create_database(shell)
+    path = source.format(root=shell.backend.volumes.docker_root)
+    await create(shell, f"type=bind,src={path},dst=/v", name="tool", stack="other")
+    await start_task(shell, "tool")
+    assert "Paused 1 task" in (await export(shell)).stderr
+
+
+async def test_pause_fails_at_its_limit_with_a_remedy_although_a_capture_hangs(shell, monkeypatch):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        options = f"volume-opt=type=none,volume-opt=o=bind,volume-opt=device={directory}"
+        await create(shell, f"src=shop_db,dst=/data,{options}")
+        await shell.backend.volumes.create(
+            "shop_db", labels={}, options={"type": "none", "o": "bind", "device": directory}
+        )
+        await bind(shell, "shop_db")
+        await start_task(shell, "shop_db")
+        during_capture(monkeypatch, asyncio.Event().wait)
+        async with asyncio.timeout(30):
+            refusal = (await export(shell, "--max-pause=10ms", code=1)).stderr
+    assert "the pause reached its limit, 0.01 s" in refusal
+    assert "reads all of shop_db" in refusal
+    assert "Raise --max-pause" in refusal
+
+
+async def test_volume_export_excuses_the_checks_of_its_stack(shell, monkeypatch):
+    await create_database(shell)
+    await create(shell, name="shop_web")
+    task = task_of(shell, "shop_web", own_node(shell), status=TaskStatus(TaskState.RUNNING))
+    await shell.backend.commit([PutTask(task)])
+    excused, local_tasks = set(), shell.backend.local_tasks
+
+    @contextmanager
+    def excusing(tasks):
+        yield excused.update(tasks)
+
+    monkeypatch.setattr(
+        shell.backend, "local_tasks", lambda: replace(local_tasks(), excusing_checks=excusing)
+    )
+    arguments = ["-H", f"unix://{shell.socket}", "volume", "export", "shop_db"]
+    assert (await asyncio.to_thread(CliRunner().invoke, main, arguments)).exit_code == 0
+    assert excused == {"shop_web"}
+
+
+@pytest.mark.parametrize("fault", ["partial write", "failed sync"])
+async def test_export_fails_unless_its_last_bytes_are_stored(shell, tmp_path, fault):
+    await create_database(shell)
+    size_bytes = len((await export(shell)).stdout_bytes) - 1
+    setup = {
+        "partial write": f"import resource as r; r.setrlimit(r.RLIMIT_FSIZE, [{size_bytes}] * 2)",
+        "failed sync": failing("os.fsync", errno.ENOSPC),
+    }[fault]
+    script = f"{setup}\nfrom cluster.cli.root import main; main()"
+    command = [sys.executable, "-uBc", script, "-H", f"unix://{shell.socket}", "stack", "export"]
+    with (tmp_path / "shop.tar").open("wb") as file:
+        done = await asyncio.to_thread(
+            subprocess.run, [*command, "shop"], stdout=file, stderr=subprocess.PIPE, check=False
+        )
+    assert done.returncode
+    assert b"The file is unusable" in done.stderr
