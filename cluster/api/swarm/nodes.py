@@ -148,9 +148,9 @@ async def delete(backend: ClusterStore, request: web.Request) -> web.Response:
     warnings = await rotate_after_removal(backend) + bound_volume_warnings(
         snapshot,
         node,
-        "their tasks stay pending until you run `hivewire volume restore VOLUME --node NODE --from "
-        f"{node.id} <FILE` with an export, or `hivewire volume release VOLUME --node {node.id}` to "
-        "start with an empty volume",
+        "their tasks stay pending until you run `hivewire stack restore STACK <FILE` or "
+        f"`hivewire volume restore VOLUME --node NODE --from {node.id} <FILE` with an export, or "
+        f"`hivewire volume release VOLUME --node {node.id}` to start with an empty volume",
     )
     for warning in warnings:  # the Docker CLI ignores the response body
         logger.warning("node removed: node=%s advice=%s", node.id, warning)

@@ -54,7 +54,7 @@ REMEDIES: Mapping[str, str] = {
     Reason.VOLUME: (
         "Unless the volume's node was removed, bring it back or activate it, and check that it "
         "meets the service's constraints. If it is lost, remove it with `hivewire node rm --force "
-        "LOST`. Once it is removed, run "
+        "LOST`. Once it is removed, run `hivewire stack restore STACK <FILE` or "
         "`hivewire volume restore VOLUME --node NODE --from LOST <FILE` with an export, or "
         "`hivewire volume release VOLUME --node LOST` to start with an empty volume. If the data "
         "is only a cache, `hivewire service update --label-add hivewire.node-bound=false "

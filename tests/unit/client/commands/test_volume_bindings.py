@@ -38,7 +38,8 @@ async def test_error_is_printed_without_its_grpc_status(shell: Shell) -> None:
 async def test_drain_and_node_rm_name_the_volumes(shell: Shell) -> None:
     assert "data (db.1)" in await shell.run("node", "update", "--availability=drain", "w1")
     assert "data (db.1)" in await shell.run("node", "rm", "w1", code=1)
-    assert "volume release" in await shell.run("node", "rm", "--force", "w1")
+    warning = await shell.run("node", "rm", "--force", "w1")
+    assert warning.index("stack restore") < warning.index("volume release")
     await shell.run("volume", "release", "-f", "data", "--node=w1")
 
 
