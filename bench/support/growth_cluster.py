@@ -214,8 +214,12 @@ class _Agent:
         """Make `receive` fail as if the connection had been lost."""
         self._outgoing.put_nowait(None)
 
-    async def send(self, data: bytes) -> None:
-        """Handle a message from the manager."""
+    async def send(self, *messages: bytes) -> None:
+        """Handle messages from the manager."""
+        for message in messages:
+            self._handle(message)
+
+    def _handle(self, data: bytes) -> None:
         kind = MANAGER_MESSAGES[data[1]]
         if kind is StatusAck:
             self._reports.popleft()

@@ -5,17 +5,21 @@ Sessions depend only on `Channel`, so they do not import aiohttp and can be test
 
 import asyncio
 import socket
+import struct
 from asyncio import trsock
 from enum import IntEnum
 from typing import Protocol
 
 import aiohttp
 from aiohttp import web
+from aiohttp.http import StreamWriter
 
 CLOSE_S = 1.0
 """Timeout for the peer's response to a WebSocket close frame."""
 _REASON_BYTES_MAX = 120
 """The reason in a close frame is limited to 123 bytes (RFC 6455, section 5.5)."""
+_FINAL_BINARY, _LENGTH_16, _LENGTH_64 = 0x82, 126, 127
+"""A frame's first byte, and the lengths that announce a longer field (RFC 6455, section 5.2)."""
 
 
 USER_TIMEOUT_MS = 10_000
@@ -62,8 +66,8 @@ class ChannelClosedError(Exception):
 class Channel(Protocol):
     """A bidirectional stream of binary messages that cannot be reopened once closed."""
 
-    async def send(self, data: bytes) -> None:
-        """Send a message, waiting if the peer reads slowly.
+    async def send(self, *messages: bytes) -> None:
+        """Send messages in one write, waiting if the peer reads slowly.
 
         Raises:
             ChannelClosedError: If the channel is closed.
@@ -92,24 +96,29 @@ class WebSocketChannel:
 
     def __init__(self, websocket: web.WebSocketResponse | aiohttp.ClientWebSocketResponse) -> None:
         self._websocket = websocket
-        # A mask protects proxies that see the plain frames (RFC 6455, section 10.3), and mutual TLS
-        # admits none. It costs more than the encryption. aiohttp has no option to omit it.
-        self._writer = vars(websocket)["_writer"]
-        self._writer.use_mask = False
+        writer = vars(websocket)["_writer"]
+        self._transport: asyncio.Transport = writer.transport
+        self._stream = StreamWriter(writer.protocol, asyncio.get_running_loop())
 
     def read_ahead(self, size_bytes: int) -> None:
         """Enlarge the receive buffer of the TLS connection, for which asyncio has no option."""
-        if tls := vars(self._writer.transport)["_ssl_protocol"]:  # None once it is closed
+        if tls := vars(self._transport)["_ssl_protocol"]:  # None once it is closed
             tls.max_size = size_bytes
 
-    async def send(self, data: bytes) -> None:
-        """Send a binary WebSocket message.
+    async def send(self, *messages: bytes) -> None:
+        """Send binary WebSocket messages.
+
+        aiohttp would write each frame and each large frame's header separately, and mask them.
 
         Raises:
             ChannelClosedError: If the WebSocket is closed.
         """
+        if self._websocket.closed or self._transport.is_closing():
+            raise ChannelClosedError(self._websocket.close_code, "the connection is closed")
+        frames = b"".join([part for it in messages for part in (_frame_header(len(it)), it)])
         try:
-            await self._websocket.send_bytes(data)
+            self._transport.write(frames)
+            await self._stream.drain()
         except (OSError, aiohttp.ClientError, RuntimeError) as error:
             raise ChannelClosedError(self._websocket.close_code, str(error)) from error
 
@@ -137,6 +146,19 @@ class WebSocketChannel:
                 await self._websocket.close(code=code, message=cut)
         except OSError, aiohttp.ClientError:
             pass
+
+
+def _frame_header(size_bytes: int) -> bytes:
+    """Return the header of a whole binary message without a mask.
+
+    A mask protects proxies that see the plain frames (RFC 6455, section 10.3), and mutual TLS
+    admits none. It costs more than the encryption.
+    """
+    if size_bytes < _LENGTH_16:
+        return struct.pack("!BB", _FINAL_BINARY, size_bytes)
+    if size_bytes < 2**16:
+        return struct.pack("!BBH", _FINAL_BINARY, _LENGTH_16, size_bytes)
+    return struct.pack("!BBQ", _FINAL_BINARY, _LENGTH_64, size_bytes)
 
 
 def notice_dead_peer(tcp: object) -> None:

@@ -27,9 +27,13 @@ DATA_BYTES_MAX = 127 * 1024
 MESSAGE_BYTES_MAX = 128 * 1024
 """Maximum size of a tunnel message. Large messages reduce the CPU time of bulk transfers."""
 WINDOW = 8
-CREDITS_PER_BATCH = WINDOW // 2
-"""Credits are sent together, which wakes the sender less often. It keeps the rest of the window."""
-BUFFER_BYTES = 2 * MESSAGE_BYTES_MAX
+BATCH_MESSAGES = WINDOW // 2
+"""The DATA or CREDIT messages that are sent together, which wakes the peer less often.
+
+A receiver holds back fewer credits than this, so the sender can always collect them for a batch.
+"""
+BATCH_BYTES_MAX = BATCH_MESSAGES * DATA_BYTES_MAX
+BUFFER_BYTES = BATCH_MESSAGES * MESSAGE_BYTES_MAX
 """Size of the buffers on either side. It bounds a tunnel's work in one turn of the event loop.
 
 The channel gets its buffer with the first full message, so an idle tunnel does not pay for it.
@@ -77,9 +81,11 @@ class _Copier:
 
     async def send(self, *, is_client: bool) -> None:
         with suppress(ConnectionResetError):  # the peer left input unread; no output is lost
-            while data := await self._loop.sock_recv(self._local, DATA_BYTES_MAX):
-                await self._credit.acquire()
-                await self._channel.send(DATA + data)
+            while data := memoryview(await self._loop.sock_recv(self._local, BATCH_BYTES_MAX)):
+                starts = range(0, len(data), DATA_BYTES_MAX)
+                for _ in starts:
+                    await self._credit.acquire()
+                await self._channel.send(*(DATA + data[at : at + DATA_BYTES_MAX] for at in starts))
         if not (is_client and is_shut_down(self._local)):  # a disconnect is not the end of input
             await self._channel.send(END)
 
@@ -106,7 +112,6 @@ class _Copier:
             with suppress(ConnectionError):  # the peer stopped reading, but may still respond
                 await self._loop.sock_sendall(self._local, data)
             delivered += 1
-            if delivered % CREDITS_PER_BATCH == 0:
-                for _ in range(CREDITS_PER_BATCH):
-                    await self._channel.send(CREDIT)
+            if delivered % BATCH_MESSAGES == 0:
+                await self._channel.send(*[CREDIT] * BATCH_MESSAGES)
         self._local.shutdown(socket.SHUT_WR)

@@ -16,11 +16,12 @@ class MemoryChannel:
         self._is_closed = False
         self.other = self
 
-    async def send(self, data: bytes) -> None:
+    async def send(self, *messages: bytes) -> None:
         if self._is_closed:
             raise ChannelClosedError(None, "closed")
         if not self.is_lost:
-            self.other.incoming.put_nowait(data)
+            for message in messages:
+                self.other.incoming.put_nowait(message)
         await asyncio.sleep(0)
 
     async def receive(self) -> bytes:

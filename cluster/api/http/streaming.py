@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 from aiohttp import web
@@ -73,6 +74,7 @@ async def stream_written(
     response = web.StreamResponse(status=status, headers=headers)
     try:
         await response.prepare(request)
+        _widen_socket(request)
         async with asyncio.TaskGroup() as group:
             watcher = group.create_task(_raise_on_disconnect(request))
             await run(response.write)
@@ -134,6 +136,13 @@ async def line_blocks(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
             raise UnavailableError(
                 f"invalid response from another node: a line is longer than {LINE_BYTES_MAX} bytes"
             )
+
+
+def _widen_socket(request: web.Request) -> None:
+    """Let a Unix socket take a whole chunk in one write. TCP adapts its buffer by itself."""
+    connection = request.get_extra_info("socket")
+    if connection is not None and connection.family == socket.AF_UNIX:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK_BYTES_MAX)
 
 
 async def _raise_on_disconnect(request: web.Request) -> None:
