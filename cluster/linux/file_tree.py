@@ -88,11 +88,15 @@ def walk(path: StrPath, on_error: Callable[[OSError], object]) -> Generator[Entr
             levels.append(_Level(os.open(parent or ".", os.O_PATH | os.O_DIRECTORY), parent))
             levels[0].pending.append(name)
         while levels and (levels[-1].pending or len(levels) > 1):
-            with _reporting(on_error):
+            try:  # `_reporting` would cost as much as the entry's system call
                 if levels[-1].pending:
                     yield from _visit_next(levels)
                 else:
                     yield _ascend(levels)
+            except FileNotFoundError:
+                pass
+            except OSError as error:
+                on_error(error)
     finally:
         for level in levels:
             level.close()

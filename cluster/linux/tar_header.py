@@ -13,6 +13,7 @@ import struct
 import tarfile
 import zlib
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Self
 
 _PAX_TYPES = (b"x", b"X", b"g")
@@ -53,8 +54,13 @@ def encode_header(info: tarfile.TarInfo) -> bytes:
     block = _encode_block(name, numbers, info.type, info.linkname)
     if not records:
         return block
-    extension = _encode_block("././@PaxHeader", (0, 0, 0, len(records), 0), tarfile.XHDTYPE, "")
-    return extension + records.encode() + bytes(-len(records) % tarfile.BLOCKSIZE) + block
+    padding = bytes(-len(records) % tarfile.BLOCKSIZE)
+    return b"".join((_pax_block(len(records)), records.encode(), padding, block))
+
+
+@lru_cache(maxsize=16)
+def _pax_block(size_bytes: int) -> bytes:
+    return _encode_block("././@PaxHeader", (0, 0, 0, size_bytes, 0), tarfile.XHDTYPE, "")
 
 
 def _pax_record(key: str, value: str) -> str:

@@ -154,3 +154,18 @@ def test_header_is_parsed_as_by_tarfile(fields, form, damage, is_checksum_repair
         data[-364:-356] = b" " * 8
         data[-364:-357] = b"%06o\0" % sum(data[-512:])
     assert parsed(data, tar_header.BoundedHeader) == parsed(data, tarfile.TarInfo)
+
+
+def test_plain_header_bypasses_the_parser_of_tarfile(monkeypatch) -> None:
+    """`_frombuf` is private. If tarfile stopped calling it, reading would only be slower."""
+    data = member("data/a", mtime="1.5")
+    monkeypatch.setattr(tarfile, "calc_chksums", lambda _: pytest.fail("tarfile has parsed it"))
+    assert parsed(data, tar_header.BoundedHeader)[0] == "data/a"
+
+
+@pytest.mark.parametrize("kind", [tarfile.XHDTYPE, tarfile.GNUTYPE_LONGNAME])
+def test_oversized_header_is_rejected_before_it_is_read(kind) -> None:
+    """`_proc_member` is private. If tarfile stopped calling it, no limit would apply."""
+    info = info_of({"type": kind, "size": tar_header.BoundedHeader.size_bytes_max + 1})
+    with pytest.raises(ValueError, match="too large"):
+        parsed(info.tobuf(), tar_header.BoundedHeader)
