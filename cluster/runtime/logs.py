@@ -26,6 +26,7 @@ from cluster.runtime.shim.log_format import (
     PREVIOUS,
     STDERR,
     STDOUT,
+    UNORDERED,
 )
 
 POLL_AFTER_S = 0.1
@@ -58,12 +59,13 @@ async def read_logs(
         is_strict: See `Runtime.logs`.
     """
     window_bytes = _FIRST_WINDOW_BYTES
+    is_ordered = not (directory / UNORDERED).exists()
     while True:
         with closing(LogReader(directory, notes_gaps=True)) as reader:
             reader.reports_gaps = is_strict
-            wants_recent = tail is not None or since_ns > 0
+            wants_recent = tail is not None or (is_ordered and since_ns > 0)
             start_ns = reader.start_near_end(window_bytes) if wants_recent else None
-            has_all = start_ns is None or start_ns < since_ns
+            has_all = start_ns is None or (is_ordered and start_ns < since_ns)
             window_bytes *= 4
             if tail is not None:
                 last = await _last_lines(_read_available(reader, since_ns), tail)

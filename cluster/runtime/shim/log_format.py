@@ -21,6 +21,8 @@ CURRENT = "output"
 PREVIOUS = "output.1"
 FIRST_FAILURE = "output.failed"
 """A hard link that keeps the file in which a crash loop began, after it has been rotated away."""
+UNORDERED = "output.unordered"
+"""An empty file that exists if the clock was set back, so that a record's time may decrease."""
 HEADER = struct.Struct("<IQB")
 """Record header: data length in bytes, Unix time in nanoseconds, and `STDOUT` or `STDERR`."""
 LINE_BYTES_MAX = 16 * 1024
@@ -42,12 +44,14 @@ class LogWriter:
         """Open the log in `directory`. `file_bytes_max` limits each file; 0 discards all output."""
         self._current = f"{directory}/{CURRENT}"
         self._previous = f"{directory}/{PREVIOUS}"
+        self._unordered = f"{directory}/{UNORDERED}"
         self._file_bytes_max = file_bytes_max
         self._partial = {STDOUT: b"", STDERR: b""}
         self._mark = b""
         """The mark for the latest record."""
         self._needs_mark = False
         self._open()
+        self._written_at_ns = os.fstat(self._file).st_mtime_ns if self._size else 0
         self.dropped_bytes = 0
         self.on_records: Callable[[list[bytes]], None] | None = None
         """Gets a copy of all encoded records, even if they cannot be written."""
@@ -93,6 +97,8 @@ class LogWriter:
             return
         written = 0
         try:
+            if records:
+                self._note_time(HEADER.unpack_from(data)[1])
             if self._size + len(data) > self._file_bytes_max and self._size:
                 self._rotate()
                 self._needs_mark = True
@@ -107,6 +113,11 @@ class LogWriter:
             self.dropped_bytes += len(data)
         if records:
             self._mark = HEADER.pack(0, HEADER.unpack_from(records[-1])[1], STDERR)
+
+    def _note_time(self, now_ns: int) -> None:
+        if now_ns < self._written_at_ns:
+            os.close(os.open(self._unordered, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        self._written_at_ns = now_ns
 
     def _rotate(self) -> None:
         os.rename(self._current, self._previous)  # noqa: PTH104

@@ -255,3 +255,17 @@ def test_first_failure_survives_restarts_in_place_and_rotation(tmp_path: Path) -
     for number in range(7, 12):
         run_in_place(tmp_path, number)
     assert kept() == [6, 10, 11]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_since_finds_lines_from_before_the_clock_was_set_back(tmp_path, is_restarted) -> None:
+    writer = LogWriter(str(tmp_path))
+    writer.write(STDOUT, b"wanted\n", 200)
+    if is_restarted:
+        writer.close(200)
+        os.utime(tmp_path / "output", ns=(200, 200))
+        writer = LogWriter(str(tmp_path))
+    writer.write(STDOUT, b"stamped earlier\n" * 10_000, 100)
+    writer.close(100)
+    lines = read_logs(tmp_path, is_ended=bool, follow=False, tail=None, since_ns=150)
+    assert [line.data async for line in each_line(lines)] == [b"wanted\n"]
