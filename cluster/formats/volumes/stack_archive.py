@@ -188,10 +188,11 @@ def _frame_bytes(pending: bytearray) -> int:
     """
 
     def headers() -> Iterator[int]:
-        found = _BLOCK
-        while (found := pending.find(_MAGIC, found + 1, FRAME_BYTES_MAX)) >= 0:
-            if found % _BLOCK == _MAGIC_OFFSET:
-                yield found - _MAGIC_OFFSET
+        initials = pending[_MAGIC_OFFSET:FRAME_BYTES_MAX:_BLOCK]  # one byte of each block
+        block = 0
+        while (block := initials.find(_MAGIC[0], block + 1)) >= 0:
+            if pending.startswith(_MAGIC, block * _BLOCK + _MAGIC_OFFSET):
+                yield block * _BLOCK
 
     return min(
         headers(), key=lambda it: zlib.crc32(pending[it : it + _BLOCK]), default=FRAME_BYTES_MAX
