@@ -1,8 +1,33 @@
 """Waits for an event or a condition, for callers to which a timeout is not an error."""
 
 import asyncio
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from typing import override
+
+
+class WatchedEvent(asyncio.Event):
+    """An event that others can follow without being able to clear it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._watchers = set[asyncio.Event]()
+
+    @override
+    def set(self) -> None:
+        super().set()
+        for watcher in self._watchers:
+            watcher.set()
+
+    @contextmanager
+    def watch(self) -> Generator[asyncio.Event]:
+        """Yield a new event that each later `set` sets. The caller may clear it."""
+        watcher = asyncio.Event()
+        self._watchers.add(watcher)
+        try:
+            yield watcher
+        finally:
+            self._watchers.discard(watcher)
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:

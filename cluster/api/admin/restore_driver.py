@@ -38,7 +38,7 @@ async def _drive(backend: StoreAndRemote, step: RestoreStep) -> None:
     """Perform one kind of work whenever this node is the leader.
 
     The watch is renewed in each round, because the node may become a manager or join another
-    cluster. Its event may be the node's own, so `reconcile`, which clears it, cannot be used.
+    cluster.
     """
     retry_s = RETRY_S
     while True:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from cluster.aio.local_events import LocalEvents
-from cluster.aio.waiting import poll_until
+from cluster.aio.waiting import WatchedEvent, poll_until
 from cluster.api.backend.interfaces import Backend
 from cluster.api.backend.starting import START_WAIT_S
 from cluster.api.http.errors import NO_LEADER
@@ -123,7 +123,7 @@ class ClusterMember:
         self._guard = guard
         self._shutdown_state = shutdown_state
         self._restart_member = restart_member
-        self.started = asyncio.Event()
+        self.started = WatchedEvent()
         """Set once `agent` exists and, on a manager, the first attempt to create `manager` is done.
 
         It is also set while `guard` keeps the components from starting.

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 
 from cluster.aio.task_group import causes
-from cluster.aio.waiting import wait_for_event
+from cluster.aio.waiting import WatchedEvent, wait_for_event
 from cluster.api.backend.membership import InitRequest, JoinRequest, RestoreRequest
 from cluster.api.backend.node_context import LocalState, ManagerPeer, Membership
 from cluster.api.http.errors import ALREADY_IN_SWARM, BUSY, NOTHING_TO_RECOVER, NodeRoleError
@@ -84,7 +84,7 @@ class MembershipLifecycle:
             board: Receives the faults of a locked manager and of a damaged identity.
         """
         self.member: ClusterMember | None = None
-        self.present = asyncio.Event()
+        self.present = WatchedEvent()
         """Set while `member` is not None."""
         self.absences = Absences()
         self._config = config

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from cluster.aio.waiting import poll_until, wait_for_event, wait_until
+from cluster.aio.waiting import WatchedEvent, poll_until, wait_for_event, wait_until
 
 
 async def test_timeout_is_a_result_and_not_an_error() -> None:
@@ -29,3 +29,12 @@ async def test_condition_is_checked_again_after_each_change() -> None:
 
 async def test_condition_is_polled_until_it_holds() -> None:
     assert await poll_until([True, False, False].pop, 60, 0)
+
+
+async def test_watcher_that_clears_its_event_does_not_clear_the_original() -> None:
+    started = WatchedEvent()
+    with started.watch() as changed:
+        started.set()
+        assert changed.is_set()
+        changed.clear()
+    assert started.is_set()
