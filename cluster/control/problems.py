@@ -29,7 +29,11 @@ from cluster.control.problem_rules.nodes import (
     quorum_problems,
 )
 from cluster.control.problem_rules.observations import Observations, unreachable_nodes
-from cluster.control.problem_rules.recoveries import recovery_problems, restore_problems
+from cluster.control.problem_rules.recoveries import (
+    recovery_problems,
+    restore_problems,
+    stack_restore_problems,
+)
 from cluster.control.problem_rules.services import (
     hostname_problems,
     service_problems,
@@ -55,6 +59,7 @@ def find_problems(
     found += quorum_problems(snapshot, seen)
     found += overlap_problems(snapshot)
     found += restore_problems(snapshot, unreachable)
+    found += stack_restore_problems(snapshot)
     if of_services:
         for service in snapshot.services.values():
             found += service_problems(service, snapshot, seen, unreachable)

@@ -4,6 +4,7 @@ Source: `docs/design/restores.md`.
 """
 
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from enum import StrEnum
 
 from cluster.model.ids import NodeId
@@ -36,7 +37,7 @@ class RestoredCopy:
     number: int
     """Its index in the archive's manifest."""
     volume: str
-    """The name of the volume that it becomes, or an absolute host path."""
+    """The name of the volume that it becomes, or an absolute host path, as its bindings have it."""
     node: NodeId
     bindings: tuple[VolumeBinding, ...]
     """The bindings of its replicas, all to `node`."""
@@ -48,12 +49,28 @@ class RestoredCopy:
     is_nested: bool = False
     """Whether it is inside another host path of the restore, which brings its files along."""
     resolved_path: str = ""
-    """`host_path` without symbolic links, as the user has seen it in the plan."""
+    """The directory that it replaces, without symbolic links, as the user has seen it in the plan.
+
+    It is empty for a volume, unless that is on a disk of its own.
+    """
+    local_name: str = ""
+    """`volume` with the placeholders of its node expanded."""
+    is_mount_point: bool = False
+    """Whether `resolved_path` cannot be renamed, so that its entries are replaced instead."""
 
     @property
     def is_host_path(self) -> bool:
         """Whether its files are at a path of the host, rather than among the node's volumes."""
         return bool(self.host_path)
+
+    @property
+    def target(self) -> str:
+        """The volume or path that its node replaces."""
+        return self.resolved_path or self.local_name
+
+    def covers(self, path: str) -> bool:
+        """Return whether it replaces the files at a normalized host path."""
+        return self.is_host_path and f"{path}/".startswith(f"{self.host_path}/")
 
     @property
     def nodes(self) -> frozenset[NodeId]:
@@ -93,7 +110,14 @@ class Restore:
         return self.phase in (RestorePhase.DONE, RestorePhase.ABORTED)
 
 
-def kept_name(target: str, suffix: str) -> str:
+def kept_suffix(restore_id: str, now: float) -> str:
+    """Return the end of the names under which a restore keeps the data that it replaces."""
+    return f"before-{datetime.fromtimestamp(now, UTC):%Y%m%d}-{restore_id:.6}"
+
+
+def kept_name(target: str, suffix: str, *, is_mount_point: bool = False) -> str:
     """Return the name or path to which the data of a volume or host path is renamed."""
+    if is_mount_point:
+        return f"{target}/.{suffix}"
     directory, slash, name = target.rpartition("/")
     return f"{directory}{slash}{name:.200}-{suffix}"

@@ -291,6 +291,15 @@ def expand_path(task: Task, text: str) -> str:
     return expand(text, {**values, **_NODE_PLACEHOLDERS})
 
 
+def host_path(task: Task, mount: Mount) -> str:
+    """Return the source of a bind mount or of a volume with `o=bind`, or else ""."""
+    if mount.kind is MountKind.BIND:
+        return volume_name(task, mount)
+    options = dict(mount.driver_options)
+    device = options.get("device", "") if is_node_directory(options) else ""
+    return device and normpath(expand_path(task, device))
+
+
 def mounted_volumes(task: Task) -> set[str]:
     """Return the names of all named volumes that a task mounts, whether or not they are local."""
     mounts = (it for it in mounts_of(task) if it.kind is MountKind.VOLUME and it.source)

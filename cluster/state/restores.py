@@ -3,6 +3,7 @@
 Invariants:
 - A stack has at most one committed restore. From its commit until all of its copies are installed,
   no task of the stack is assigned, so none sees old and new data together.
+- No task that could change a staging directory is assigned during the upload.
 - A step that does not apply to the current phase is ignored, so each can be repeated. Only the
   commit is rejected instead.
 
@@ -18,7 +19,13 @@ from cluster.model.ids import NodeId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.restore import Restore, RestoredCopy, RestorePhase
 from cluster.model.task import Task
-from cluster.model.volume import VolumeBinding, mounted_volumes, volume_name, writes_to_host
+from cluster.model.volume import (
+    VolumeBinding,
+    host_path,
+    mounted_volumes,
+    volume_name,
+    writes_to_host,
+)
 from cluster.state.changes import AdvanceRestore, BeginRestore, RestoreStep
 from cluster.state.snapshot import Snapshot
 
@@ -46,12 +53,22 @@ def sources_of(task: Task) -> set[str]:
     return mounted_volumes(task) | paths
 
 
+def uses_copy(task: Task, copy: RestoredCopy) -> bool:
+    """Return whether a task would use the data that a copy replaces, if it ran on its node."""
+    if copy.volume in sources_of(task):
+        return True
+    return copy.is_host_path and any(copy.covers(host_path(task, it)) for it in task.spec.mounts)
+
+
 def holding_restore(snapshot: Snapshot, task: Task) -> Restore | None:
     """Return the restore for which a task must wait before it is assigned, if there is one."""
     for restore in snapshot.restores.values():
         is_member = stack_of(task) == restore.stack
         if restore.is_replacing:
-            if is_member or not sources_of(task).isdisjoint(it.volume for it in restore.copies):
+            if is_member or any(uses_copy(task, it) for it in restore.copies):
+                return restore
+        elif restore.phase is RestorePhase.STAGING:
+            if any(it.is_mount_point and uses_copy(task, it) for it in restore.copies):
                 return restore
         elif restore.phase is RestorePhase.STARTING and is_member:
             started = restore.stages[::-1][: restore.started_stages]

@@ -7,12 +7,18 @@ system of its destination: among the volumes, or in the nearest existing parent 
     .restore-ID-N/verified/copy    complete and synced
     .restore-ID-N/verified         installed, because `copy` has been renamed to its destination
 
+A mount point cannot be renamed. Its staging directory is inside it, and its entries are renamed:
+
+    .restore-ID-N/verified/copy        the old entries move to the directory that keeps them
+    .restore-ID-N/verified/entries     the new entries move into the mount point
+
 Invariant: each step is one rename(2), so the layout alone shows what is left to do after a crash.
 The functions block, and raise OSError.
 """
 
 import errno
 import os
+import shutil
 from pathlib import Path
 
 from cluster.linux.atomic_file import sync_directory
@@ -20,17 +26,19 @@ from cluster.linux.file_tree import remove_tree
 from cluster.linux.free_space import check_space
 from cluster.linux.mount_table import is_in, read_mounts
 
-_PARTIAL, _VERIFIED, _COPY = "partial", "verified", "copy"
+PREFIX = ".restore-"
+"""The start of the name of each staging directory."""
+_PARTIAL, _VERIFIED, _COPY, _ENTRIES = "partial", "verified", "copy", "entries"
+_LOST_AND_FOUND = "lost+found"
 
 
-def resolve_host_path(path: str, size_bytes: int) -> str:
-    """Return a host path without symbolic links, after checking that it can be replaced."""
-    resolved = os.path.realpath(path)
-    for mount in read_mounts():
-        if is_in(mount.point, resolved):
-            raise OSError(f"{path} cannot be replaced, because {mount.point} is a mount point")
-    check_space(_nearest_parent(Path(resolved)), size_bytes)
-    return resolved
+def check_host_path(path: Path, size_bytes: int, *, is_mount_point: bool) -> bool:
+    """Check that a path without symbolic links can be replaced, and return whether it has data."""
+    for point in (it.point for it in read_mounts() if is_in(it.point, str(path))):
+        if point != str(path) or not path.is_dir():
+            raise OSError(f"{point} is a mount point, which would be renamed. Unmount it first")
+    check_space(path if is_mount_point else _nearest_parent(path), size_bytes)
+    return bool(_data_entries(path)) if is_mount_point else os.path.lexists(path)
 
 
 def create(destination: Path, name: str, subdirectory: str) -> Path:
@@ -78,6 +86,37 @@ def install_host_path(destination: Path, name: str, kept: Path) -> None:
     created = (it for it in destination.parents if it.is_relative_to(staging.parent))
     for directory in (*created, staging / _VERIFIED):
         sync_directory(directory)
+
+
+def install_in_mount_point(kept: Path, name: str) -> None:
+    """Move the entries of a mount point to its subdirectory `kept`, and the copy's in their place.
+
+    No task may use the mount point until this has returned. It is the `destination.parent` of the
+    other functions.
+    """
+    disk, verified = kept.parent, _find(kept, name) / _VERIFIED
+    _check_unlinked(verified / _COPY)
+    if copy := uninstalled_copy(kept, name):
+        if old := [it for it in _data_entries(disk) if it != kept]:
+            kept.mkdir(mode=0o700, exist_ok=True)
+            for entry in old:
+                entry.rename(kept / entry.name)
+            sync_directory(kept)
+        os.chown(disk, copy.stat().st_uid, copy.stat().st_gid)
+        shutil.copystat(copy, disk)
+        sync_directory(disk)
+        copy.rename(verified / _ENTRIES)
+        sync_directory(verified)
+    for entry in list((verified / _ENTRIES).iterdir()):
+        entry.rename(disk / entry.name)
+    sync_directory(verified / _ENTRIES)
+    sync_directory(disk)
+
+
+def _data_entries(disk: Path) -> list[Path]:
+    """Return a mount point's entries, without staging directories and an empty `lost+found`."""
+    entries = (it for it in disk.iterdir() if not it.name.startswith(PREFIX))
+    return [it for it in entries if it.name != _LOST_AND_FOUND or any(it.glob("*"))]
 
 
 def delete(destination: Path, name: str) -> None:

@@ -5,15 +5,16 @@ See `cluster.volumes.restore_staging` for the files.
 """
 
 import asyncio
-import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
 import msgspec
 from aiohttp import web
 
+from cluster.aio.storage import Location
 from cluster.api.admin.volume_helpers import unpack_request
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.volumes import ended_tasks
@@ -41,17 +42,24 @@ class CopyRequest(msgspec.Struct):
     restore: str
     number: int
     target: str
-    """A volume's name, or a host path. Except for the check, that has no symbolic links."""
+    """A volume's name, or a path. Except for the check, that has no symbolic links."""
     suffix: str = ""
     """See `Restore.suffix`."""
     labels: dict[str, str] = {}
     size_bytes: int = 0
+    is_mount_point: bool = False
 
     @classmethod
     def of(cls, restore: Restore, copy: RestoredCopy) -> CopyRequest:
         """Return the request for a copy of a recorded restore."""
-        target = copy.resolved_path or copy.volume
-        return cls(restore.id, copy.number, target, restore.suffix, copy.labels)
+        return cls(
+            restore.id,
+            copy.number,
+            copy.target,
+            restore.suffix,
+            copy.labels,
+            is_mount_point=copy.is_mount_point,
+        )
 
     def path(self, action: str) -> str:
         """Return the path and query of a route."""
@@ -65,7 +73,12 @@ class CopyRequest(msgspec.Struct):
     @property
     def staging_name(self) -> str:
         """The name of its staging directory, which no volume can have."""
-        return f".restore-{self.restore}-{self.number}"
+        return f"{restore_staging.PREFIX}{self.restore}-{self.number}"
+
+    @property
+    def kept(self) -> str:
+        """The name or path that the target's current data gets."""
+        return kept_name(self.target, self.suffix, is_mount_point=self.is_mount_point)
 
 
 class Target(msgspec.Struct):
@@ -73,7 +86,8 @@ class Target(msgspec.Struct):
 
     exists: bool
     resolved_path: str = ""
-    """For a host path, that path without symbolic links."""
+    """See `RestoredCopy.resolved_path`."""
+    is_mount_point: bool = False
     stack: str = ""
     """For a volume, the stack that its labels name."""
 
@@ -84,20 +98,35 @@ async def check(backend: LocalNode, request: web.Request) -> web.Response:
     store = backend.volumes
     async with _reading(backend, request) as (copy, destination):
         if not copy.is_host_path:
-            volume = await _existing_volume(backend, copy.target)
-            with suppress(FileNotFoundError):  # the node has no volume yet
-                parent = destination.parent
-                await store.storage.call(parent, check_space, parent, copy.size_bytes)
-            stack = volume.labels.get(STACK_LABEL, "") if volume else ""
-            return json_response(Target(volume is not None, stack=stack))
-        resolve = restore_staging.resolve_host_path
-        path = await store.storage.call(destination, resolve, copy.target, copy.size_bytes)
-        own = str(store.docker_root.parent)
+            return json_response(await _check_volume(backend, copy, destination))
+        location = await store.storage.locate(destination)
+        path, own = location.path, str(store.docker_root.parent)
         if is_within(path, own) or is_within(own, path):
             raise ConflictError(f"{copy.target} overlaps with the node's data root")
         if is_system_path(path) or is_shared_directory(path):
             raise ConflictError(f"{copy.target} leads to {path}")
-        return json_response(Target(await store.storage.call(path, os.path.lexists, path), path))
+        return json_response(await _check_path(backend, copy, location))
+
+
+async def _check_volume(backend: LocalNode, copy: CopyRequest, directory: Path) -> Target:
+    """Describe a volume. One that is on a disk of its own stays there, like a host path."""
+    storage, parent = backend.volumes.storage, directory.parent
+    volume = await _existing_volume(backend, copy.target)
+    stack = volume.labels.get(STACK_LABEL, "") if volume else ""
+    data = await storage.locate(directory / "_data")
+    is_linked = data.path != str(directory / "_data")
+    if is_linked or data.mount != (await storage.locate(parent)).mount:
+        return msgspec.structs.replace(await _check_path(backend, copy, data), stack=stack)
+    with suppress(FileNotFoundError):  # the node has no volume yet
+        await storage.call(parent, check_space, parent, copy.size_bytes)
+    return Target(volume is not None, stack=stack)
+
+
+async def _check_path(backend: LocalNode, copy: CopyRequest, location: Location) -> Target:
+    path, is_mount_point = location.path, location.path == location.mount.point
+    inspect = partial(restore_staging.check_host_path, is_mount_point=is_mount_point)
+    exists = await backend.volumes.storage.call(path, inspect, Path(path), copy.size_bytes)
+    return Target(exists, path, is_mount_point)
 
 
 @routes.put(COPIES_PATH + "/archive")
@@ -131,7 +160,11 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
     ):
         # A deposed leader may send this after another restore has taken over.
         await backend.request_removal(VolumeRemoval(copy.target, move=copy.restore))
-        kept, name = kept_name(copy.target, copy.suffix), copy.staging_name
+        kept, name = copy.kept, copy.staging_name
+        if copy.is_mount_point:
+            fill = restore_staging.install_in_mount_point
+            await store.storage.call(destination, fill, destination, name, timeout_s=None)
+            return json_response(None)
         if copy.is_host_path:
             swap = restore_staging.install_host_path
             await store.storage.call(destination, swap, destination, name, Path(kept))
@@ -157,8 +190,8 @@ async def clean(backend: LocalNode, request: web.Request) -> web.Response:
 
 def _only_file(copy: CopyRequest, *, is_file: bool) -> str:
     """Return the name under which the export of a single file is unpacked, or "" for any other."""
-    if is_file and not copy.is_host_path:
-        raise ConflictError(f"a single file cannot become the volume {copy.target}")
+    if is_file and (copy.is_mount_point or not copy.is_host_path):
+        raise ConflictError(f"a single file cannot replace the directory {copy.target}")
     return SINGLE_FILE if is_file else ""
 
 
@@ -181,7 +214,10 @@ async def _existing_volume(backend: LocalNode, name: str) -> Volume | None:
 async def _reading(
     backend: LocalNode, request: web.Request
 ) -> AsyncGenerator[tuple[CopyRequest, Path]]:
-    """Yield a request's copy and the path that it replaces, and report disk errors as conflicts."""
+    """Yield a request's copy and its staging directory's neighbor. Disk errors become conflicts.
+
+    That neighbor is the path that the copy replaces or, for a mount point, a path inside it.
+    """
     try:
         copy = msgspec.json.decode(request.query.get("copy", ""), type=CopyRequest)
     except msgspec.MsgspecError as error:
@@ -189,7 +225,7 @@ async def _reading(
     check_name(f"{copy.restore}-{copy.suffix}")
     try:
         if copy.is_host_path:
-            yield copy, Path(copy.target)
+            yield copy, Path(copy.kept if copy.is_mount_point else copy.target)
         else:
             check_name(copy.target)
             volumes = await backend.volumes.storage.locate(backend.volumes.docker_root / "volumes")

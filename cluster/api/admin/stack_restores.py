@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
 
@@ -32,14 +31,14 @@ from cluster.api.http.streaming import while_connected
 from cluster.api.local_images.tags import read_local_names
 from cluster.control.bindings.host_paths import is_within
 from cluster.control.restores.naming import refusal
-from cluster.control.restores.plan import RestoreOptions, RestorePlan, plan_restore
+from cluster.control.restores.plan import RestoreOptions, RestorePlan, check_located, plan_restore
 from cluster.control.restores.steps import LEASE_S, describe_wait
 from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.stack_archive import StackManifest, Stream
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.protocol_level import check_features
-from cluster.model.restore import Restore, RestoredCopy, RestorePhase, kept_name
+from cluster.model.restore import Restore, RestoredCopy, RestorePhase, kept_suffix
 from cluster.state.changes import AdvanceRestore, BeginRestore, Change, RestoreStep
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision
@@ -61,6 +60,14 @@ class _Survey:
     options: RestoreOptions
     plan: RestorePlan
     targets: dict[int, Target]
+
+    @property
+    def copies(self) -> tuple[RestoredCopy, ...]:
+        """The copies of the plan, at the places that their nodes have found."""
+        return tuple(
+            replace(copy, resolved_path=found.resolved_path, is_mount_point=found.is_mount_point)
+            for copy, found in zip(self.plan.copies, self.targets.values(), strict=True)
+        )
 
     @property
     def fingerprint(self) -> str:
@@ -87,7 +94,7 @@ async def show_plan(backend: StoreLocalAndRemote, request: web.Request) -> web.R
     manifest, plan = survey.manifest, survey.plan
     copies = [
         {
-            "Name": copy.volume,
+            "Name": copy.local_name,
             "ResolvedPath": survey.targets[copy.number].resolved_path,
             "Exists": survey.targets[copy.number].exists,
             "Node": copy.bindings[0].node_name,
@@ -143,10 +150,9 @@ async def restore_stack(backend: StoreLocalAndRemote, request: web.Request) -> w
         raise _failure(request, error) from error
     logger.info("stack restore committed: stack=%s id=%s", restore.stack, restore.id)
     kept = [
-        {"Name": kept_name(copy.resolved_path or copy.volume, restore.suffix), "Node": node}
+        {"Name": CopyRequest.of(restore, copy).kept, "Node": copy.bindings[0].node_name}
         for copy in restore.copies
         if survey.targets[copy.number].exists and not copy.is_nested
-        if (node := copy.bindings[0].node_name)
     ]
     return json_response({"ID": restore.id, "Kept": kept})
 
@@ -202,7 +208,7 @@ async def _survey(
         if not copy.is_host_path:  # the volumes of a node share one disk
             needed_bytes[copy.node] += size_bytes
             size_bytes = needed_bytes[copy.node]
-        target = copy.host_path or copy.volume
+        target = copy.host_path or copy.local_name
         path = CopyRequest("plan", copy.number, target, size_bytes=size_bytes).path("check")
         node = NodeApi(backend, snapshot.nodes[copy.node])
         try:
@@ -214,34 +220,32 @@ async def _survey(
     survey = _Survey(manifest, options, plan, targets)
     for copy, cause in _conflicts(survey):
         raise refusal(manifest.volumes[copy.number], cause)
+    check_located(snapshot, manifest, options.stack, replace(plan, copies=survey.copies))
     return survey
 
 
 def _conflicts(survey: _Survey) -> Iterator[tuple[RestoredCopy, str]]:
     """Yield the copies that the answers of their nodes rule out, each with the cause."""
     stack, targets = survey.options.stack, survey.targets
-    paths = [it for it in survey.plan.copies if it.is_host_path and not it.is_nested]
+    paths = [it for it in survey.copies if it.resolved_path and not it.is_nested]
     for copy in survey.plan.copies:
         target = targets[copy.number]
         is_own = survey.manifest.stack == stack and copy.number in survey.plan.mounted
         if target.stack not in ("", stack) and not is_own:
             yield copy, f"volume {copy.volume} belongs to stack {target.stack}"
-        if copy.is_host_path != target.resolved_path.startswith("/"):
+        is_path = copy.is_host_path or target.resolved_path or target.is_mount_point
+        if is_path and not target.resolved_path.startswith("/"):
             yield copy, "its node has sent an invalid response"
     for copy in paths:
         for other in (it for it in paths if it.node == copy.node and it is not copy):
-            if is_within(targets[copy.number].resolved_path, targets[other.number].resolved_path):
+            if is_within(copy.resolved_path, other.resolved_path):
                 yield copy, f"a symbolic link puts {copy.volume} inside {other.volume}"
 
 
 def _new_restore(backend: StoreAndRemote, survey: _Survey) -> Restore:
     key, now = new_id(backend.rng), backend.now()
-    copies = tuple(
-        replace(copy, resolved_path=survey.targets[copy.number].resolved_path)
-        for copy in survey.plan.copies
-    )
-    suffix = f"before-{datetime.fromtimestamp(now, UTC):%Y%m%d}-{key:.6}"
-    return Restore(key, survey.options.stack, copies, survey.plan.stages, suffix, now)
+    suffix = kept_suffix(key, now)
+    return Restore(key, survey.options.stack, survey.copies, survey.plan.stages, suffix, now)
 
 
 async def _stage_and_commit(
@@ -309,6 +313,8 @@ async def _commit(backend: StoreLocalAndRemote, survey: _Survey, restore: Restor
     def decide(snapshot: Snapshot) -> Decision[None]:
         if plan_restore(snapshot, survey.manifest, options, backend.now()) != survey.plan:
             raise ConflictError("the stack or its nodes have changed during the upload. Try again")
+        located = replace(survey.plan, copies=restore.copies)
+        check_located(snapshot, survey.manifest, restore.stack, located)
         changes: list[Change] = [AdvanceRestore(restore.id, RestoreStep.COMMIT)]
         changes += with_images(snapshot, survey.plan.images, local, backend.now())
         return changes, None

@@ -7,14 +7,13 @@ Invariants: nothing changes until the whole archive is verified and on the targe
 until the rebinding, the target's copy is marked as stale, so that no replica starts with it.
 """
 
-import asyncio
 import io
 import logging
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 
 from aiohttp import web
 
+from cluster.api.admin.restore_upload import read_upload
 from cluster.api.admin.volume_moves import MoveLease
 from cluster.api.admin.volume_transfers import EXPORT_PATH, STAGING_PATH
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -30,6 +29,7 @@ from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.tar_format import MANIFEST_BYTES_MAX, ArchiveReader
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
+from cluster.model.restore import kept_name, kept_suffix
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import MoveStep
 from cluster.state.kept_hostnames import hostnames_of_copy
@@ -38,9 +38,6 @@ from cluster.volumes.catalog import ANONYMOUS, Volume
 from cluster.volumes.ownership import labels_of_copy
 
 logger = logging.getLogger(__name__)
-
-UPLOAD_IDLE_S = 300.0
-"""The time without data after which a client is assumed to be gone, and the volume is unlocked."""
 
 routes = RouteTable()
 
@@ -63,8 +60,7 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     move = VolumeMove(
         new_id(backend.rng), (name,), target.id, target.id, target.name, is_restore=True
     )
-    date = datetime.fromtimestamp(backend.now(), UTC)
-    kept_as = f"{name:.200}-before-{date:%Y%m%d}-{move.id:.6}"
+    kept_as = kept_name(name, kept_suffix(move.id, backend.now()))
     outcome = "Nothing was changed"
     upload = _Upload(request)
 
@@ -168,21 +164,14 @@ class _Upload:
     """
 
     def __init__(self, request: web.Request) -> None:
-        self._content = request.content
+        self._request = request
         self._start = bytearray()
 
     async def chunks(self) -> AsyncIterator[bytes]:
         """Yield the archive, or raise ConflictError if the client stalls."""
-        while chunk := await self._read():
+        while chunk := await read_upload(self._request):
             self._start += chunk[: MANIFEST_BYTES_MAX - len(self._start)]
             yield chunk
-
-    async def _read(self) -> bytes:
-        try:
-            async with asyncio.timeout(UPLOAD_IDLE_S):
-                return await self._content.readany()
-        except TimeoutError as error:
-            raise ConflictError(f"the client sent no data for {UPLOAD_IDLE_S:g} s") from error
 
     def hostnames(self) -> dict[str, str]:
         """Return the hostnames in the manifest, by replica."""

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from functools import partial
 
 import click
 
@@ -14,7 +15,7 @@ from cluster.client.connection.api import Client, segment
 from cluster.client.errors import CliError, DaemonUnreachableError
 from cluster.client.terminal.options import client
 from cluster.client.terminal.output import Table, echo, show
-from cluster.client.terminal.transfer import confirm_on_terminal, transfer_progress
+from cluster.client.terminal.transfer import confirm_on_terminal, with_progress
 from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.volumes.stack_archive import ExportFailedError, StackDecoder, StackManifest
 from cluster.model.restore import RestorePhase
@@ -127,10 +128,8 @@ def _read_manifest(stack: str) -> tuple[bytes, StackManifest]:
 
 def _archive(head: bytes, label: str, total_bytes: int) -> Iterator[bytes]:
     yield head
-    with transfer_progress(label, total_bytes) as advance:
-        while chunk := sys.stdin.buffer.read(_READ_BYTES):
-            yield chunk
-            advance(len(chunk))
+    chunks = iter(partial(sys.stdin.buffer.read, _READ_BYTES), b"")
+    yield from with_progress(chunks, label, total_bytes)
 
 
 def _show_plan(name: str, plan: JsonObject) -> None:

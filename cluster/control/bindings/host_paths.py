@@ -12,14 +12,11 @@ Source: hier(7), for the directories that belong to no single program.
 
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from posixpath import normpath
 
-from cluster.model.container import Mount, MountKind
 from cluster.model.task import Task
 from cluster.model.volume import (
     VolumeBinding,
-    expand_path,
-    is_node_directory,
+    host_path,
     is_system_path,
     volume_name,
 )
@@ -73,15 +70,6 @@ class HostPaths:
         for tasks in self._snapshot.tasks.by_node.values():
             paths |= tasks.derive(_of_group)
         return paths
-
-
-def host_path(task: Task, mount: Mount) -> str:
-    """Return the source of a bind mount or of a volume with `o=bind`, or else ""."""
-    if mount.kind is MountKind.BIND:
-        return volume_name(task, mount)
-    options = dict(mount.driver_options)
-    device = options.get("device", "") if is_node_directory(options) else ""
-    return device and normpath(expand_path(task, device))
 
 
 def is_shared_directory(path: str) -> bool:

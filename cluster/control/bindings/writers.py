@@ -42,7 +42,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from cluster.control.bindings.host_paths import COMMON_DIRECTORIES, HostPaths, host_path, is_within
+from cluster.control.bindings.host_paths import COMMON_DIRECTORIES, HostPaths, is_within
 from cluster.control.bindings.recording import bound_slot
 from cluster.control.slots import has_completed, should_run
 from cluster.model.container import Mount, MountKind
@@ -57,6 +57,7 @@ from cluster.model.volume import (
     SUPERSEDED_BINDINGS,
     VolumeBinding,
     data_of_binding,
+    host_path,
     is_node_directory,
     is_system_path,
     mounts_of,

@@ -25,6 +25,8 @@ from cluster.state.snapshot import Snapshot
 
 _HASHED = re.compile(r"(?P<words>.*)-[0-9a-f]{10}(\.[0-9]+)?")
 """The part after the stack in a name that `hashed_name` has made."""
+_NODE_FIELD = re.compile(r"\{\{\.Node\.(ID|Hostname|Platform\.Architecture)\}\}")
+"""The placeholders that the name in a binding still has (`volume_name`)."""
 _SOURCES_MAX = 4096
 """The number of relative paths that are compared with the hash in a volume's name."""
 
@@ -83,9 +85,10 @@ class Names:
         named = tuple(replace(it, volume=volume) for it in bindings)
         path = volume
         if not volume.startswith("/"):
-            check_name(volume)
-            path = self._device(exported, deployed[0]) if deployed else exported.device
-        if path and not _is_plain_path(path):
+            check_name(_NODE_FIELD.sub("node", volume))
+            device = exported.device and normpath(exported.device)
+            path = self._device(exported, deployed[0]) if deployed else device
+        if path and not _is_plain_path(_NODE_FIELD.sub("node", path)):
             raise refusal(exported, f"invalid host path {path!r}")
         labels = self._labels(exported, volume)
         return Destination(number, exported, volume, named, labels, path, bool(deployed))
@@ -107,7 +110,7 @@ class Names:
             NodeId(""),
             "",
             hostname=replica.hostname,
-            image=(replica.image or self._images.get(replica.service, "")) if replica.slot else "",
+            image=replica.image or self._images.get(replica.service, ""),
             target=replica.anonymous_at,
             mounted_at=replica.mounted_at,
         )
@@ -140,7 +143,7 @@ class Names:
 
     def _derived_name(self, exported: ExportedVolume, replica: ExportedReplica) -> str:
         """Return the name that the same Compose file gives to a volume, or "" if it is unknown."""
-        name, old, new = exported.name, self._old, self._new
+        name, old, new = exported.template or exported.name, self._old, self._new
         if old == new:
             return name
         if replica.anonymous_at:
@@ -159,7 +162,7 @@ class Names:
 
     def _labels(self, exported: ExportedVolume, volume: str) -> dict[str, str]:
         """Return the labels of a new volume. A copy never belongs to the original's stack."""
-        is_own = self._old == self._new or volume != exported.name
+        is_own = self._old == self._new or volume != (exported.template or exported.name)
         if exported.labels.get(STACK_LABEL) != self._old or not is_own:
             return {}
         labels = exported.labels | {STACK_LABEL: self._new}

@@ -20,6 +20,8 @@ from cluster.control.bindings.locations import follows_volumes
 from cluster.control.constraints import meets
 from cluster.control.restores.naming import Destination, refusal
 from cluster.control.scheduler.dry_run import TrialPlacement
+from cluster.control.volumes.callers import NOWHERE
+from cluster.control.volumes.exports import path_on_node
 from cluster.control.volumes.hidden_data import replica_mounts
 from cluster.model.ids import NodeId, TaskId
 from cluster.model.label_names import STACK_LABEL
@@ -153,7 +155,7 @@ class _Placer:
                 found.update(service.spec.task.placement.constraints)
             else:
                 found.update(self._choice.constraints.get(name, ()))
-        return tuple(sorted(found))
+        return tuple(sorted(found - {NOWHERE}))  # a stopped global service gets its data too
 
     def _homes(self, group: _Group) -> set[NodeId]:
         """Return the nodes on which a group's replicas have their data now."""
@@ -219,9 +221,15 @@ class _Placer:
         bindings = tuple(
             replace(binding, node=node.id, node_name=node_name(node)) for binding in one.bindings
         )
-        replaced = self._replaced[one.number]
         return RestoredCopy(
-            one.number, one.volume, node.id, bindings, replaced, one.labels, one.host_path
+            one.number,
+            one.volume,
+            node.id,
+            bindings,
+            self._replaced[one.number],
+            one.labels,
+            path_on_node(one.host_path, node),
+            local_name=path_on_node(one.volume, node),
         )
 
 

@@ -17,6 +17,8 @@ from cluster.control.restores.naming import Destination, Names, refusal
 from cluster.control.restores.placement import NodeChoice, place
 from cluster.control.restores.steps import users_of
 from cluster.control.slots import exited_replicas
+from cluster.control.volumes.callers import stop_commands
+from cluster.control.volumes.exports import path_on_node
 from cluster.control.volumes.hidden_data import replica_mounts
 from cluster.formats.images.reference import parse_reference
 from cluster.formats.releases.stop_order import stop_stages
@@ -30,7 +32,7 @@ from cluster.model.node import Availability, NodeState, node_name
 from cluster.model.restore import RestoredCopy, RestorePhase
 from cluster.model.service import Service
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import is_standalone
+from cluster.model.task import Task, is_standalone
 from cluster.model.volume import VolumeBinding, is_system_path
 from cluster.state.dependencies import depends_on_of
 from cluster.state.restores import stack_of
@@ -89,25 +91,55 @@ def plan_restore(
     copies = _with_nesting(place(snapshot, destinations, choice, now), manifest)
     if not copies:
         raise ConflictError("the archive has no data that a node of this cluster can take")
-    by_number = {it.number: it for it in destinations}
+    mounted = frozenset(it.number for it in destinations if it.is_mounted)
     for copy in copies:
-        _check_owner(snapshot, copy, by_number[copy.number], stack, manifest.stack == stack)
-    _check_users(snapshot, copies, stack, now)
+        _check_owner(snapshot, copy, manifest, stack, is_mounted=copy.number in mounted)
+    _check_users(snapshot, copies, stack)
+    _check_silent_nodes(snapshot, copies, now)
     _check_other_transfers(snapshot, copies, stack)
     if options.keeps_images:
         copies = tuple(map(_without_images, copies))
-    unmounted = (it for it in copies if it.is_host_path and not by_number[it.number].is_mounted)
+    unmounted = (it for it in copies if it.is_host_path and it.number not in mounted)
     return RestorePlan(
         copies,
         dict(_images(snapshot, copies, members, manifest)),
         tuple(sorted({it.host_path for it in unmounted})),
-        frozenset(it.number for it in destinations if it.is_mounted),
+        mounted,
         tuple(map(tuple, stop_stages(members, depends_on_of(snapshot, stack)))),
         (
             *_notes(snapshot, copies, destinations, members),
             *_image_notes(manifest, options, names, members),
         ),
     )
+
+
+def check_located(
+    snapshot: Snapshot, manifest: StackManifest, stack: str, plan: RestorePlan
+) -> None:
+    """Check a plan again, once its copies have the places that their nodes have found.
+
+    Raises:
+        ConflictError: If a symbolic link leads to another stack's data, or a mount point is in use.
+    """
+    for copy in plan.copies:
+        if copy.is_host_path and copy.resolved_path != copy.host_path:
+            resolved = replace(copy, host_path=copy.resolved_path)
+            is_mounted = copy.number in plan.mounted
+            _check_owner(snapshot, resolved, manifest, stack, is_mounted=is_mounted)
+            _check_users(snapshot, (resolved,), stack)
+    disks = tuple(it for it in plan.copies if it.is_mount_point)
+    if users := {it.service for it in users_of(snapshot, disks)}:
+        running = (it for it in snapshot.services.values() if it.id in users)
+        servers = [it for it in running if it.spec.purpose is not Purpose.ONE_OFF]
+        remedy = "Try again when the stack's jobs have ended"
+        if servers:
+            stop, start = stop_commands(servers)
+            remedy = f"First run:{stop}\n  After the restore, run:{start}"
+        paths = ", ".join(sorted({it.resolved_path for it in disks}))
+        raise ConflictError(
+            f"{paths} is a mount point, so the archive is unpacked inside it, where a task could "
+            f"damage it. {remedy}"
+        )
 
 
 def _stack(service: Service) -> str:
@@ -165,62 +197,84 @@ def _with_nesting(
 def _check_owner(
     snapshot: Snapshot,
     copy: RestoredCopy,
-    destination: Destination,
+    manifest: StackManifest,
     stack: str,
-    is_same_name: bool,
+    *,
+    is_mounted: bool,
 ) -> None:
     """Refuse data that is not the stack's own.
 
     Under its own name, a stack may replace what its deployed services mount.
     """
-    exported, path = destination.exported, copy.host_path
+    exported, path = manifest.volumes[copy.number], copy.host_path
+    is_same_name = manifest.stack == stack
     if path and (is_system_path(path) or is_shared_directory(path)):
         raise refusal(exported, f"{path} is not the directory of one program")
-    if is_same_name and destination.is_mounted:
+    if is_same_name and is_mounted:
         return
 
-    def overlaps(other: str) -> bool:
-        if not path or not other.startswith("/"):
-            return other == copy.volume
-        is_view = is_shared_directory(other) or is_system_path(other)
-        return is_within(other, path) or (is_within(path, other) and not is_view)
-
     stacks = {it.spec.name: _stack(it) for it in snapshot.services.values()}
-    own = {it.service for it in copy.bindings}
+    names = Names(snapshot, manifest, stack)
+    own = {names.service(it.name) for it in manifest.services}
+    own.update(it.service for it in copy.bindings)
 
     def is_foreign(service: str) -> bool:
         if service in stacks:
             return stacks[service] != stack
         # A removed service keeps its data. A name in parentheses stands for no service.
-        return service not in own and not service.startswith((f"{stack}_", "("))
+        if service in own or service.startswith("("):
+            return False
+        # The prefix alone is too weak for a copy: `shop_prod_db` is not part of `shop`.
+        return not (is_same_name and service.startswith(f"{stack}_"))
+
+    for user in sorted(filter(is_foreign, _services_with(snapshot, copy))):
+        raise refusal(
+            exported,
+            f"{user} uses {path or copy.local_name}, and is not part of {stack}. Deploy {stack} "
+            "with storage of its own first",
+        )
+
+
+def _services_with(snapshot: Snapshot, copy: RestoredCopy) -> set[str]:
+    """Return the services that mount a copy's name or path, or are bound to it, on any node."""
+    path = copy.host_path
+
+    def overlaps(source: str) -> bool:
+        other = path_on_node(source, snapshot.nodes[copy.node])
+        if not path or not other.startswith("/"):
+            return other == copy.local_name
+        is_view = is_shared_directory(other) or is_system_path(other)
+        return is_within(other, path) or (is_within(path, other) and not is_view)
 
     users = {it.service for it in all_bindings(snapshot) if overlaps(it.volume)}
     for service in snapshot.services.values():
         mounts = replica_mounts(service, replace(copy.bindings[0], target=""))
         if any(overlaps(it.volume) or overlaps(it.host_path) for it in mounts):
             users.add(service.spec.name)
-    for user in sorted(filter(is_foreign, users)):
-        raise refusal(
-            exported,
-            f"{user} uses {path or copy.volume}, and is not part of {stack}. Deploy {stack} "
-            "with storage of its own first",
-        )
+    return users
 
 
-def _check_users(
-    snapshot: Snapshot, copies: tuple[RestoredCopy, ...], stack: str, now: float
-) -> None:
-    """Check that the restore can stop every user of the data, and will learn that it has."""
-    nodes = snapshot.nodes
-    replaced = {nodes[node].id for it in copies for node in it.nodes if node in nodes}
-    silent = {it for it in replaced if may_run_orphans(snapshot, nodes[it], now)}
+def _check_users(snapshot: Snapshot, copies: tuple[RestoredCopy, ...], stack: str) -> None:
+    """Check that the restore can stop every user of the data."""
     for task in users_of(snapshot, copies):
-        if task.node in nodes and nodes[task.node].state is not NodeState.READY:
-            silent.add(task.node)
-        elif is_standalone(task) or stack_of(task) != stack:
+        if (is_standalone(task) or stack_of(task) != stack) and not _is_silent(snapshot, task):
             raise ConflictError(
                 f"{task.service_name} is using the data, and is not part of {stack}. Stop it first"
             )
+
+
+def _is_silent(snapshot: Snapshot, task: Task) -> bool:
+    node = snapshot.nodes.get(task.node) if task.node else None
+    return node is not None and node.state is not NodeState.READY
+
+
+def _check_silent_nodes(snapshot: Snapshot, copies: tuple[RestoredCopy, ...], now: float) -> None:
+    """Check that the restore will learn when the users of the data have stopped."""
+    nodes = snapshot.nodes
+    replaced = {nodes[node].id for it in copies for node in it.nodes if node in nodes}
+    silent = {it for it in replaced if may_run_orphans(snapshot, nodes[it], now)}
+    users = users_of(snapshot, copies)
+    silent.update(it.node for it in users if it.node and _is_silent(snapshot, it))
     if names := ", ".join(node_name(nodes[it]) for it in sorted(silent)):
         raise ConflictError(
             f"tasks may still be writing on node {names}. Try again when it is ready. If it is "

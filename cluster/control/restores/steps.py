@@ -5,7 +5,7 @@ others, which the leader asks the nodes to perform (`cluster.api.admin.restore_d
 the client or the manager that has begun a restore.
 """
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
 
@@ -15,13 +15,13 @@ from cluster.control.slot_updates import EligibleNodes, SlotUpdates
 from cluster.control.slots import is_live, is_serving, slot_key, slots_of, stop
 from cluster.model.errors import Barrier, no_barrier
 from cluster.model.ids import NodeId
-from cluster.model.node import NodeState, node_name
+from cluster.model.node import Node, NodeState, node_name
 from cluster.model.restore import Restore, RestoredCopy, RestorePhase
 from cluster.model.stack.purpose import Purpose
 from cluster.model.task import Task, TaskState, is_ended, is_standalone
 from cluster.state.apply import apply
 from cluster.state.changes import AdvanceRestore, Change, RestoreStep
-from cluster.state.restores import sources_of, stack_of
+from cluster.state.restores import sources_of, stack_of, uses_copy
 from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 
@@ -117,12 +117,17 @@ def _skip_removed_nodes(snapshot: Snapshot, restore: Restore) -> list[Change]:
 
 def users_of(snapshot: Snapshot, copies: tuple[RestoredCopy, ...]) -> list[Task]:
     """Return the tasks and containers that may be using the data which some copies replace."""
-    places = {(it.volume, node) for it in copies for node in it.nodes}
+
+    def uses(task: Task, copy: RestoredCopy) -> bool:
+        if task.node == copy.node:
+            return uses_copy(task, copy)
+        return task.node in copy.replaces and copy.volume in sources_of(task)
+
     return [
         task
-        for node in sorted({node for _, node in places})
+        for node in sorted({node for it in copies for node in it.nodes})
         for task in snapshot.tasks.by_node.get(node, NO_TASKS).values()
-        if _may_run(task) and any((it, node) in places for it in sources_of(task))
+        if _may_run(task) and any(uses(task, it) for it in copies)
     ]
 
 
@@ -164,9 +169,13 @@ def starting_tasks(snapshot: Snapshot, restore: Restore) -> list[Task]:
 
 def describe_wait(snapshot: Snapshot, restore: Restore) -> str:
     """Return what a committed restore is waiting for, or "" between two steps."""
+    absent = "".join(
+        f"; waiting for node {node_name(node)}. If it is lost, power off its host and run "
+        f"`hivewire node rm --force {node.id}`"
+        for node in absent_nodes(snapshot, restore)
+    )
     if restore.phase is RestorePhase.INSTALLING:
-        nodes = {it.copy.node for it in _pending_work(restore)}
-        return f"Replacing the data{_describe_absent(snapshot, nodes)}"
+        return f"Replacing the data{absent}"
     if restore.phase is RestorePhase.STOPPING:
         verb, tasks = "Stopping", stopping_tasks(snapshot, restore)
     elif restore.phase is RestorePhase.STARTING:
@@ -174,16 +183,17 @@ def describe_wait(snapshot: Snapshot, restore: Restore) -> str:
     else:
         return ""
     names = ", ".join(sorted({it.service_name for it in tasks}))
-    return names and f"{verb} {names}{_describe_absent(snapshot, {it.node for it in tasks})}"
+    return names and f"{verb} {names}{absent}"
 
 
-def _describe_absent(snapshot: Snapshot, nodes: Container[NodeId | None]) -> str:
-    return "".join(
-        f"; waiting for node {node_name(node)}. If it is lost, power off its host and run "
-        f"`hivewire node rm --force {node.id}`"
-        for node in snapshot.nodes.values()
-        if node.id in nodes and node.state is NodeState.DOWN
-    )
+def absent_nodes(snapshot: Snapshot, restore: Restore) -> list[Node]:
+    """Return the nodes that are down, and without which a restore keeps its stack stopped."""
+    awaited = set[NodeId | None]()
+    if restore.phase is RestorePhase.INSTALLING:
+        awaited.update(it.copy.node for it in _pending_work(restore))
+    elif restore.phase is RestorePhase.STOPPING:
+        awaited.update(it.node for it in stopping_tasks(snapshot, restore))
+    return [it for it in snapshot.nodes.values() if it.id in awaited and it.state is NodeState.DOWN]
 
 
 def _may_run(task: Task) -> bool:

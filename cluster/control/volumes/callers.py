@@ -3,6 +3,8 @@
 An application that finds its database empty may write to it, or show its setup page to the public.
 """
 
+from collections.abc import Iterable
+
 from cluster.control.slots import is_live
 from cluster.control.volumes.hidden_data import replica_mounts
 from cluster.model.access import may_call
@@ -16,7 +18,8 @@ from cluster.state.snapshot import Snapshot
 from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import all_bindings, bindings_of
 
-_NOWHERE = "node.id==none"
+NOWHERE = "node.id==none"
+"""The constraint that stops a global service, which cannot be scaled."""
 
 
 def check_callers(snapshot: Snapshot, volume: str, node: NodeId) -> None:
@@ -74,20 +77,30 @@ def _callers(snapshot: Snapshot, service: Service) -> list[Service]:
     return sorted(found, key=lambda it: it.spec.name)
 
 
-def _message(volume: str, service: Service, callers: list[Service]) -> str:
+def stop_commands(services: Iterable[Service]) -> tuple[str, str]:
+    """Return the lines of the commands that stop some servers, and of those that start them again.
+
+    Only the last command waits, because a service may not become healthy without the others.
+    """
     stops: list[str] = []
     starts: list[str] = []
-    for spec in (it.spec for it in callers):
-        if spec.mode.is_global:
-            stops.append(f"update --detach --constraint-add {_NOWHERE} {spec.name}")
-            starts.append(f"update --constraint-rm {_NOWHERE} {spec.name}")
-        else:
-            stops.append(f"scale {spec.name}=0")
-            starts.append(f"scale {spec.name}={spec.replicas}")
+    specs = sorted((it.spec for it in services), key=lambda it: it.name)
+    for spec in (it for it in specs if it.mode.is_global):
+        stops.append(f"update --detach --constraint-add {NOWHERE} {spec.name}")
+        starts.append(f"update --detach --constraint-rm {NOWHERE} {spec.name}")
+    if replicated := [it for it in specs if not it.mode.is_global]:
+        stops.append("scale " + " ".join(f"{it.name}=0" for it in replicated))
+        starts.append("scale " + " ".join(f"{it.name}={it.replicas}" for it in replicated))
+    return _as_lines(stops), _as_lines(starts)
+
+
+def _as_lines(commands: Iterable[str]) -> str:
+    return "".join(f"\n    hivewire service {it}" for it in commands)
+
+
+def _message(volume: str, service: Service, callers: list[Service]) -> str:
     names = ", ".join(it.spec.name for it in callers)
-    stop, start = (
-        "".join(f"\n    hivewire service {it}" for it in part) for part in (stops, starts)
-    )
+    stop, start = stop_commands(callers)
     return (
         f"failed to release volume {volume}: it is the last copy of the data of "
         f"{service.spec.name}, and {names} would find that service empty. If you have an export, "

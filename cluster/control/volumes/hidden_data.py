@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from posixpath import normpath
 
-from cluster.control.bindings.host_paths import host_path
 from cluster.control.bindings.locations import follows_volumes
 from cluster.control.bindings.recording import unrecorded_bindings
 from cluster.control.constraints import meets
@@ -30,6 +29,7 @@ from cluster.model.volume import (
     VolumeBinding,
     data_of_binding,
     expand_path,
+    host_path,
     is_at_most_one,
     is_system_path,
     local_mounts,

@@ -74,6 +74,8 @@ class ExportedVolume(msgspec.Struct, frozen=True):
     """The approximate disk space that it needs."""
     labels: dict[_Text, _Text] = {}
     """Only the labels that tie it to its stack. Others may hold the values of variables."""
+    template: _Text = ""
+    """The name with its placeholders, if it depends on the node, as with `{{.Node.Hostname}}`."""
 
 
 class ExportedService(msgspec.Struct, frozen=True):

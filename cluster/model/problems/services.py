@@ -23,6 +23,7 @@ BROKEN_STORAGE = Cause(
     is_by_service=True,
 )
 """A replica's own remedy, such as a longer start period, would treat a symptom."""
+_HELD_STACK = Cause(("restore-waiting", "restore-failed"), is_by_service=True)
 _RESTORE_NODE = "Restore the node, or remove it"
 _ACME = (
     "Point {hostname} at the cluster in DNS and open port 443, or remove it from the service. For "
@@ -134,14 +135,29 @@ SERVICE_KINDS = (
         ERROR,
         "cannot schedule {replica}: {error}",
         REMEDIES[Reason.NO_NODE],
-        causes=(LOST_NODE, FULL_DISK),
+        causes=(_HELD_STACK, LOST_NODE, FULL_DISK),
     ),
     Kind(
         "volume-unavailable",
         ERROR,
         "cannot schedule {replica} with its volume: {error}",
         REMEDIES[Reason.VOLUME],
-        causes=(LOST_NODE,),
+        causes=(_HELD_STACK, LOST_NODE),
+    ),
+    Kind(
+        "restore-waiting",
+        ERROR,
+        "stays stopped, because its restore waits for node {node}, which is down",
+        (
+            "Start that node. If it is lost, power off its host, and run `hivewire node rm --force "
+            "{node_id}` and `hivewire stack restore {stack} <FILE`"
+        ),
+    ),
+    Kind(
+        "restore-failed",
+        ERROR,
+        "stays stopped, because its restore cannot replace the data: {error}",
+        "Fix that error, and the restore goes on. Or run `hivewire stack restore {stack} <FILE`",
     ),
     Kind(
         "volume-not-mounted",

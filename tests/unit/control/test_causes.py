@@ -50,6 +50,7 @@ def test_unrelated_problem_waits_for_the_leader() -> None:
 def test_no_remedy_of_a_node_needs_a_leader_while_there_is_none() -> None:
     of_nodes = {code: it for code, it in KINDS.items() if re.search(r"{(node|subject)", it.remedy)}
     del of_nodes["volume-not-mounted"], of_nodes["volume-diverged"]  # their subject is a service
+    del of_nodes["restore-waiting"]  # its subject is a stack
     remedies = {
         code: kind.remedy_without_leader or kind.remedy
         for code, kind in KINDS.items()

@@ -352,7 +352,7 @@ def test_release_of_the_last_copy_is_refused_while_callers_run(shop):
     assert commands == [
         "hivewire service update --detach --constraint-add node.id==none proxy",
         "hivewire service scale shop_web=0",
-        "hivewire service update --constraint-rm node.id==none proxy",
+        "hivewire service update --detach --constraint-rm node.id==none proxy",
         "hivewire service scale shop_web=1",
     ]
     run(shop, f"service proxy mode=global constraints=node.id==none {IN_SHOP}")

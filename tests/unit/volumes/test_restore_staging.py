@@ -104,3 +104,28 @@ def test_single_file_takes_the_place_of_its_path(tmp_path):
     staging.seal(path, NAME, "file")
     staging.install_host_path(path, NAME, tmp_path / "kept")
     assert path.read_text() == "new"
+
+
+@pytest.mark.parametrize("renames", range(1, 7))
+def test_entries_of_a_mount_point_are_replaced_once_after_a_crash(tmp_path, monkeypatch, renames):
+    kept = tmp_path / ".before"
+    (tmp_path / "lost+found").mkdir()
+    for name in ("file", "gone"):
+        (tmp_path / name).write_text("old")
+    copy = staging.create(kept, NAME, "")
+    for name in ("file", "added"):
+        (copy / name).write_text("new")
+    copy.chmod(0o750)
+    staging.seal(kept, NAME, "")
+    crash_after(renames, monkeypatch, lambda: staging.install_in_mount_point(kept, NAME))
+    staging.install_in_mount_point(kept, NAME)
+    staging.delete(kept, NAME)
+    files = (it for it in tmp_path.rglob("*") if it.is_file())
+    assert {str(it.relative_to(tmp_path)): it.read_text() for it in files} == {
+        "file": "new",
+        "added": "new",
+        ".before/file": "old",
+        ".before/gone": "old",
+    }
+    assert (tmp_path / "lost+found").is_dir()
+    assert tmp_path.stat().st_mode & 0o777 == 0o750

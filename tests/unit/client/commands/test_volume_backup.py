@@ -201,7 +201,7 @@ async def test_bad_archive_changes_nothing(shell: Shell, tmp_path: Path, name: s
 async def test_stalled_client_unlocks_the_volume(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.api.admin.volume_restores.UPLOAD_IDLE_S", 0.1)
+    monkeypatch.setattr("cluster.api.admin.restore_upload.UPLOAD_IDLE_S", 0.1)
     reader, writer = await asyncio.open_unix_connection(shell.socket)
     writer.write(
         b"POST /hivewire/volume-restores?volume=data&to=w1 HTTP/1.1\r\n"
