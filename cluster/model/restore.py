@@ -4,7 +4,6 @@ Source: `docs/design/restores.md`.
 """
 
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from enum import StrEnum
 
 from cluster.model.ids import NodeId
@@ -108,11 +107,6 @@ class Restore:
     def is_over(self) -> bool:
         """Whether it has no more effect on tasks."""
         return self.phase in (RestorePhase.DONE, RestorePhase.ABORTED)
-
-
-def kept_suffix(restore_id: str, now: float) -> str:
-    """Return the end of the names under which a restore keeps the data that it replaces."""
-    return f"before-{datetime.fromtimestamp(now, UTC):%Y%m%d}-{restore_id:.6}"
 
 
 def kept_name(target: str, suffix: str, *, is_mount_point: bool = False) -> str:

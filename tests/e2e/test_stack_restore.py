@@ -7,7 +7,7 @@ from tests.e2e.lab import api_of, states, wait_until
 from tests.e2e.stack_site import Site
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
-pytestmark = requires(CLUSTER_CONTAINERS)
+pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.slow]
 
 # Each start records the value that it finds, so that an empty or outdated volume would show.
 COMPOSE = """

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from aiohttp import web
 
@@ -24,6 +25,11 @@ BATCH_BYTES = 1024 * 1024
 
 type Sink = Callable[[AsyncIterator[bytes]], Coroutine[None, None, None]]
 """Consumes one stream, and returns once it is verified and stored."""
+
+
+def kept_suffix(restore_id: str, now: float) -> str:
+    """Return the end of the names under which a restore keeps the data that it replaces."""
+    return f"before-{datetime.fromtimestamp(now, UTC):%Y%m%d}-{restore_id:.6}"
 
 
 async def read_upload(request: web.Request) -> bytes:

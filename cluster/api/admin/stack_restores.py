@@ -21,7 +21,7 @@ from aiohttp import web
 from cluster.aio.task_group import ungrouped
 from cluster.api.admin.restore_copies import CopyRequest, Target
 from cluster.api.admin.restore_images import load_image, pull_images, with_images
-from cluster.api.admin.restore_upload import Sink, StackUpload
+from cluster.api.admin.restore_upload import Sink, StackUpload, kept_suffix
 from cluster.api.backend.interfaces import StoreAndRemote, StoreLocalAndRemote
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
@@ -38,7 +38,7 @@ from cluster.formats.volumes.stack_archive import StackManifest, Stream
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId, new_id
 from cluster.model.protocol_level import check_features
-from cluster.model.restore import Restore, RestoredCopy, RestorePhase, kept_suffix
+from cluster.model.restore import Restore, RestoredCopy, RestorePhase
 from cluster.state.changes import AdvanceRestore, BeginRestore, Change, RestoreStep
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
 from aiohttp import web
 
-from cluster.api.admin.restore_upload import read_upload
+from cluster.api.admin.restore_upload import kept_suffix, read_upload
 from cluster.api.admin.volume_moves import MoveLease
 from cluster.api.admin.volume_transfers import EXPORT_PATH, STAGING_PATH
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -29,7 +29,7 @@ from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.tar_format import MANIFEST_BYTES_MAX, ArchiveReader
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
-from cluster.model.restore import kept_name, kept_suffix
+from cluster.model.restore import kept_name
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import MoveStep
 from cluster.state.kept_hostnames import hostnames_of_copy

@@ -31,7 +31,9 @@ def stack_restore_problems(snapshot: Snapshot) -> Iterator[Problem]:
     for restore in (it for it in snapshot.restores.values() if it.is_replacing):
         stack = restore.stack
         services = tuple(
-            it.id for it in snapshot.services.values() if it.spec.labels.get(STACK_LABEL) == stack
+            service.id
+            for service in snapshot.services.values()
+            if service.spec.labels.get(STACK_LABEL) == stack
         )
         about = (f"stack {stack}", "", services)
         absent = absent_nodes(snapshot, restore)

@@ -13,28 +13,35 @@ from cluster.model.restore import Restore
 from cluster.state.changes import AdvanceRestore, BeginRestore, PutService, RestoreStep
 from tests.unit.control.found_problems import problems
 from tests.unit.control.placements import run
-from tests.unit.control.test_stack_restores import (  # noqa: F401  (fixtures)
+from tests.unit.control.restore_world import (
     DATA,
     DB,
     IN_SHOP,
     NEW,
     OLD,
-    SHOP,
     archive,
     commit,
     finish,
     places,
     plan,
     running,
-    shop,
+    three_nodes,
     volume,
-    work,
-    world,
+    with_shop,
 )
 
-# ruff: noqa: F811  (fixtures)
 TEMPLATE = "shop_data-{{.Node.Hostname}}"
 PER_NODE = archive(structs.replace(DATA, name="shop_data-gone", node="gone", template=TEMPLATE))
+
+
+@pytest.fixture
+def world():
+    return three_nodes()
+
+
+@pytest.fixture
+def shop(world):
+    return with_shop(world)
 
 
 def run_with_path(world, name, path, more=""):
