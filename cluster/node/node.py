@@ -140,15 +140,16 @@ class Node:
         """Yield an event that is set when the cluster state changes.
 
         It is also set when this node starts its cluster components, for example after joining.
+        The event is the caller's own, which may clear it.
         """
         member = self._member
         if member is None:
-            yield self._lifecycle.present
-            return
-        if member.manager is None:
-            yield asyncio.Event() if member.started.is_set() else member.started
-            return
-        with member.manager.replica.watch() as changed:
+            watching = self._lifecycle.present.watch()
+        elif member.manager is None:
+            watching = member.started.watch()
+        else:
+            watching = member.manager.replica.watch()
+        with watching as changed:
             yield changed
 
     async def transact[T](self, decide: Callable[[Snapshot], Decision[T]]) -> T:

@@ -280,7 +280,8 @@ def _volume(
     ]
     device = next(filter(None, (dict(it.driver_options).get("device") for it in mounts)), "")
     name = path_on_node(bindings[0].volume, node)
-    return ExportedVolume(name, node_name(node), ordered, node.id, device)
+    template = bindings[0].volume if name != bindings[0].volume else ""
+    return ExportedVolume(name, node_name(node), ordered, node.id, device, template=template)
 
 
 def _replica(binding: VolumeBinding) -> ExportedReplica:
