@@ -119,7 +119,9 @@ def _advanced(restore: Restore, change: AdvanceRestore) -> Restore:  # noqa: PLR
         case RestoreStep.ABORT:
             return _entered(restore, RestorePhase.ABORTED)
         case RestoreStep.COMMIT:
-            return replace(restore, phase=RestorePhase.STOPPING)
+            # An archive with only images has nothing for which tasks would have to stop.
+            phase = RestorePhase.STOPPING if restore.copies else RestorePhase.DONE
+            return replace(restore, phase=phase)
         case RestoreStep.CONFIRM_STOP:
             return _entered(restore, RestorePhase.INSTALLING)
         case RestoreStep.INSTALL:

@@ -103,6 +103,9 @@ def restore(
             f"{error.message}\nThe cluster completes the restore, or changes nothing. To be sure "
             "of the result, run it again."
         ) from error
+    if not plan.items("Copies"):
+        echo(f"Restored {name}, which has no volumes.")
+        return
     echo(f"Restored {name}." if plan.items("Stages") else f"Restored {name}. Deploy it now.")
     for kept in result.items("Kept"):
         echo(printable(f"The replaced data is in {kept.text('Name')} on node {kept.text('Node')}."))

@@ -89,7 +89,7 @@ def plan_restore(
     constraints = {names.service(it.name): it.constraints for it in manifest.services}
     choice = NodeChoice(stack, {} if options.nodes else constraints, options.nodes, options.earlier)
     copies = _with_nesting(place(snapshot, destinations, choice, now), manifest)
-    if not copies:
+    if manifest.volumes and not copies:
         raise ConflictError("the archive has no data that a node of this cluster can take")
     mounted = frozenset(it.number for it in destinations if it.is_mounted)
     for copy in copies:
@@ -100,14 +100,17 @@ def plan_restore(
     if options.keeps_images:
         copies = tuple(map(_without_images, copies))
     unmounted = (it for it in copies if it.is_host_path and it.number not in mounted)
+    images = dict(_images(snapshot, copies, members, manifest))
+    stages = stop_stages(members, depends_on_of(snapshot, stack)) if copies else []
     return RestorePlan(
         copies,
-        dict(_images(snapshot, copies, members, manifest)),
+        images,
         tuple(sorted({it.host_path for it in unmounted})),
         mounted,
-        tuple(map(tuple, stop_stages(members, depends_on_of(snapshot, stack)))),
+        tuple(map(tuple, stages)),
         (
             *_notes(snapshot, copies, destinations, members),
+            *_version_notes(manifest, names, members, images),
             *_image_notes(manifest, options, names, members),
         ),
     )
@@ -369,6 +372,21 @@ def _notes(
             yield (
                 f"Node {name} is paused. Afterward, run `hivewire node update --availability "
                 f"active {name}`."
+            )
+
+
+def _version_notes(
+    manifest: StackManifest, names: Names, members: Mapping[str, Service], images: Mapping[str, str]
+) -> Iterator[str]:
+    """Name the services that will use the data under another image than at the export."""
+    for exported in manifest.services:
+        name, digest = names.service(exported.name), digest_of(exported.image)
+        if name not in members or name in images or not digest:
+            continue
+        if digest != digest_of(members[name].spec.task.image):
+            yield (
+                f"{name} keeps its image, but ran {exported.image} at the export. If it needs a "
+                "newer schema, run its migration afterward."
             )
 
 

@@ -7,9 +7,10 @@ from msgspec import structs
 
 from cluster.control.restores.plan import check_located
 from cluster.control.volumes.callers import check_callers
+from cluster.formats.volumes.stack_archive import ExportedService
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError, FailedPreconditionError
-from cluster.model.restore import Restore
+from cluster.model.restore import Restore, RestorePhase
 from cluster.state.changes import AdvanceRestore, BeginRestore, PutService, RestoreStep
 from tests.unit.control.found_problems import problems
 from tests.unit.control.placements import run
@@ -22,6 +23,7 @@ from tests.unit.control.restore_world import (
     archive,
     commit,
     finish,
+    phase,
     places,
     plan,
     running,
@@ -122,6 +124,7 @@ def test_data_of_a_global_service_returns_to_its_image(world, constraints):
     assert plan(world, manifest).images == {"shop_db": OLD}
 
 
+@pytest.mark.remedy("restore-waiting")
 def test_stack_that_waits_for_a_node_is_a_problem_with_the_only_remedy(shop):
     commit(shop)
     run(shop, "run", "node a state=down", "at 1000")
@@ -136,6 +139,7 @@ def test_stack_that_waits_for_a_node_is_a_problem_with_the_only_remedy(shop):
     assert not [it for it in problems(shop) if it.services]
 
 
+@pytest.mark.remedy("restore-failed")
 def test_failing_installation_is_a_problem_until_it_succeeds(shop):
     commit(shop)
     shop.run()
@@ -152,3 +156,18 @@ def test_callers_start_in_one_command_because_one_may_need_another(shop):
     run(shop, f"service shop_api replicas=2 {IN_SHOP}", "remove a")
     with pytest.raises(FailedPreconditionError, match=r"scale shop_api=2 shop_web=1$"):
         check_callers(shop.snapshot, "shop_data", "a")
+
+
+def test_archive_without_volumes_is_restored_and_stops_nothing(shop):
+    tasks = shop.snapshot.tasks
+    commit(shop, structs.replace(archive(DATA), volumes=()))
+    finish(shop)
+    assert (phase(shop), shop.snapshot.tasks) == (RestorePhase.DONE, tasks)
+
+
+def test_plan_names_a_service_without_data_whose_image_has_changed(world):
+    run(world, f"{DB} image={NEW}", f"service shop_api image={NEW} {IN_SHOP}")
+    manifest = archive(DATA, image=OLD)
+    services = (*manifest.services, ExportedService("shop_api", OLD))
+    (note,) = plan(world, structs.replace(manifest, services=services)).notes
+    assert note.startswith(f"shop_api keeps its image, but ran {OLD}")
