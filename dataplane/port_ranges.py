@@ -56,12 +56,18 @@ def relayed[Port: tuple[str, int]](ports: Iterable[Port]) -> list[Port]:
     return [run[0] for run in found if len(run) == 1]
 
 
+def unrelayed_ranges(ports: Iterable[tuple[str, int]]) -> str:
+    """Return the ranges that `relayed` omits, for a message. The text is empty if there is none."""
+    given = set(ports)
+    return format_ranges(given.difference(relayed(given)))
+
+
 def format_range(first: int, count: int) -> str:
     """Return `80` for a single port, or else a range such as `49152-65535`."""
     return str(first) if count == 1 else f"{first}-{first + count - 1}"
 
 
-def format_ranges(ports: Iterable[tuple[str, int]]) -> str:
+def format_ranges(ports: Iterable[tuple[str, int]], length_min: int = 3) -> str:
     """Return (protocol, number) pairs as a sorted list, such as `80/tcp, 5000-5009/udp`."""
-    found = runs(sorted(ports), lambda port: port, length_min=3)
+    found = runs(sorted(ports), lambda port: port, length_min)
     return ", ".join(f"{format_range(run[0][1], len(run))}/{run[0][0]}" for run in found)

@@ -27,7 +27,7 @@ from cluster.model.network import ENCRYPT_INGRESS, Network
 from cluster.model.service import PortSpec, PublishMode, Service, ServiceSpec, as_ranges, each_port
 from cluster.model.stack.names import fitted_name
 from cluster.model.syntax.label_values import read_restriction
-from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label, split_port_label
+from cluster.model.syntax.port_labels import ADDRESS, FROM, labels_by_port
 from cluster.model.task import Task, is_standalone
 from dataplane.access import Access, shortened
 from dataplane.port_ranges import format_range, runs
@@ -138,44 +138,47 @@ def cleartext_warnings(spec: ServiceSpec, networks: Iterable[Network]) -> Iterat
 def with_access(ports: tuple[PortSpec, ...], labels: Mapping[str, str]) -> tuple[PortSpec, ...]:
     """Return the ports with the restrictions that the labels set.
 
-    A label applies to its port number in all protocols.
+    A label applies to its port numbers in all protocols. `ports` must have no ranges yet.
 
     Raises:
-        InvalidArgumentError: If a label is malformed, is for a port that is not published, or would
-            admit no client.
+        InvalidArgumentError: If a label is malformed, is for a port that is not published, overlaps
+            another one, or would admit no client.
     """
+    try:
+        addresses, sources = labels_by_port(labels, ADDRESS), labels_by_port(labels, FROM)
+    except ValueError as error:
+        raise InvalidArgumentError(str(error)) from None
     published = {port.published_port for port in ports} - {0}
-    restricted: dict[int, Access] = {}
-    for label in sorted(labels):
-        if (parts := split_port_label(label)) is None:
-            continue
-        number = parts[0]
-        if number not in published:
-            ranges = runs(sorted(published), lambda it: (None, it), length_min=3)
-            known = ", ".join(format_range(run[0], len(run)) for run in ranges) or "none"
-            raise InvalidArgumentError(
-                f"invalid label {label}: the service does not publish port {number}. Expected a "
-                f"published port that is not random ({known}); rename the label or remove it"
-            )
-        restricted[number] = _access(number, labels)
+    if number := min((addresses.keys() | sources.keys()) - published, default=0):
+        ranges = runs(sorted(published), lambda it: (None, it), length_min=3)
+        known = ", ".join(format_range(run[0], len(run)) for run in ranges) or "none"
+        raise InvalidArgumentError(
+            f"invalid label {addresses.get(number) or sources[number]}: the service does not "
+            f"publish port {number}. Expected a published port that is not random ({known}); "
+            "rename the label or remove it"
+        )
+    names = {n: (addresses.get(n, ""), sources.get(n, "")) for n in sorted({*addresses, *sources})}
+    restrictions: dict[tuple[str, str], Access] = {}
+    for number, pair in names.items():
+        if pair not in restrictions:
+            restrictions[pair] = _access(number, labels, *pair)
     return tuple(
-        replace(port, access=restricted[port.published_port])
-        if port.published_port in restricted
+        replace(port, access=restrictions[names[port.published_port]])
+        if port.published_port in names
         else port
         for port in ports
     )
 
 
-def _access(port: int, labels: Mapping[str, str]) -> Access:
-    def read(option: str, count_max: int) -> tuple[str, ...]:
-        label = port_label(port, option)
-        return read_restriction(label, labels[label], count_max) if label in labels else ()
+def _access(port: int, labels: Mapping[str, str], address_label: str, from_label: str) -> Access:
+    def read(label: str, count_max: int) -> tuple[str, ...]:
+        return read_restriction(label, labels[label], count_max) if label else ()
 
-    access = Access(read(ADDRESS, PORT_ADDRESSES_MAX), read(FROM, PORT_SOURCES_MAX))
+    access = Access(read(address_label, PORT_ADDRESSES_MAX), read(from_label, PORT_SOURCES_MAX))
     if not any(map(access.admits_family, (4, 6))):
         raise InvalidArgumentError(
-            f"no client could reach port {port}: the labels {port_label(port, ADDRESS)} and "
-            f"{port_label(port, FROM)} have no address family in common"
+            f"no client could reach port {port}: the labels {address_label} and {from_label} "
+            "have no address family in common"
         )
     return access
 

@@ -626,14 +626,15 @@ _COMPOUND_LABELS = (
         port_label(_ANY_PORT, ADDRESS),
         Syntax(f"Up to {PORT_ADDRESSES_MAX} IP addresses or CIDRs, separated by commas"),
         f"Serves the published port `{_ANY_PORT}` only at those addresses of each node that match. "
-        "`--publish ADDRESS:PORT:TARGET` and `host_ip` in a stack file set this label.",
+        "`--publish ADDRESS:PORT:TARGET` and `host_ip` in a stack file set this label. "
+        f"`{_ANY_PORT}` may be a range, such as `49152-65535`.",
         default="All addresses",
     ),
     Label(
         port_label(_ANY_PORT, FROM),
         Syntax(f"Up to {PORT_SOURCES_MAX} IP addresses or CIDRs, separated by commas"),
         f"Serves the published port `{_ANY_PORT}` only to these clients. A list without IPv6 "
-        "ranges denies all IPv6 clients.",
+        f"ranges denies all IPv6 clients. `{_ANY_PORT}` may be a range, such as `49152-65535`.",
         default="All clients",
     ),
 )

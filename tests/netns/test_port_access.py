@@ -16,6 +16,7 @@ from dataplane.kernel import netns
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.netlink.conntrack import SCANS_MAX
 from dataplane.plan import NodePlan, Protocol
+from dataplane.port_ranges import RANGE_PORTS_MIN
 from tests.netns.dual_stack import start
 from tests.netns.lab import Lab, connection, tcp_request, udp_client, udp_exchange, udp_request
 from tests.netns.packets import datagram, send
@@ -222,3 +223,27 @@ async def test_large_port_range_is_restricted_and_flushed_in_one_scan(three: Lab
         assert (await node.request(encode_plan(drained))).flushed_flows - before < SCANS_MAX
         with pytest.raises(ConnectionRefusedError):
             await udp_exchange(kept)
+
+
+async def test_range_is_restricted_beyond_its_first_port_and_can_change(three: Lab) -> None:
+    """A range has one chain, and its elements are in interval sets, which must never overlap."""
+
+    def world(*numbers: int) -> World:
+        return replace(WORLD, ports=tuple((Protocol.UDP, it, it) for it in numbers))
+
+    async def answers(place: Path, timeout_s: float | None = None) -> None:
+        await asyncio.wait_for(udp_request(place, underlay(1), UDP_PORT), timeout_s)
+
+    ending = range(UDP_PORT - RANGE_PORTS_MIN, UDP_PORT + 1)
+    await three.apply(world(*ending))
+    await three.serve(WEB)
+    await answers(three.client)
+    around = world(*ending, *range(UDP_PORT + 1, UDP_PORT + 9))
+    await three.apply(around)
+    await three.nodes[1].apply(restricted(Access(sources=(f"{underlay(3)}/32",)), around))
+    await answers(three.nodes[3].namespace)
+    with pytest.raises(TimeoutError):
+        await answers(three.client, SILENCE_S)
+    await three.apply(world(*ending[:-1], UDP_PORT + 1))
+    with pytest.raises(ConnectionRefusedError):
+        await answers(three.client)

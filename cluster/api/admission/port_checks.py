@@ -9,16 +9,23 @@ from cluster.model.faults import Fault
 from cluster.model.https import settings as https
 from cluster.model.label_names import HTTPS_LABEL, STACK_LABEL
 from cluster.model.node import SCTP_NEEDS, Node, node_name
-from cluster.model.service import PortSpec, PublishMode, ServiceSpec, each_port, publishes_sctp
+from cluster.model.service import (
+    PortSpec,
+    PublishMode,
+    ServiceSpec,
+    each_port,
+    port_keys,
+    publishes_sctp,
+)
 from cluster.model.standalone import PortRequest
-from cluster.model.syntax.port_labels import ADDRESS, FROM, port_label
+from cluster.model.syntax.port_labels import ADDRESS, FROM, labels_by_port
 from cluster.model.task import Task
 from cluster.state import firewall
 from cluster.state.firewall import Reports
 from cluster.state.guests import displaced_ports, guest_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family, shortened
-from dataplane.port_ranges import RELAYED_PORTS_MAX
+from dataplane.port_ranges import RELAYED_PORTS_MAX, unrelayed_ranges
 
 _ENABLE_IPV6 = "run `hivewire swarm update --ipv6-clients`"
 
@@ -66,7 +73,7 @@ def check_addresses_are_kept(current: ServiceSpec, new: ServiceSpec) -> None:
     unbound = {it.published_port for it in each_port(new.ports) if not it.access.addresses}
     for port in each_port(current.ports):
         if port.access.addresses and port.published_port in unbound:
-            label = port_label(port.published_port, ADDRESS)
+            label = labels_by_port(current.labels, ADDRESS)[port.published_port]
             addresses = ",".join(shortened(port.access.addresses))
             raise FailedPreconditionError(
                 f"port {port.published_port} of {current.name} is bound to {addresses}, but the "
@@ -76,7 +83,13 @@ def check_addresses_are_kept(current: ServiceSpec, new: ServiceSpec) -> None:
             )
 
 
-def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> list[str]:
+def port_warnings(
+    spec: ServiceSpec,
+    old: ServiceSpec | None,
+    snapshot: Snapshot,
+    *,
+    is_in_local_cluster: bool = False,
+) -> list[str]:
     """Warn about restrictions that replacing `old` loosens, and about ports served only in part."""
     warnings = [
         f"{subject} {LOOSENED_WARNING}" for subject in (() if old is None else loosened(old, spec))
@@ -94,13 +107,18 @@ def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot
             for subject, access in _restrictions(spec).items()
             if of_family(access.addresses, IPV6)
         )
-    if _serves_ipv6(snapshot) or any(it.description.is_rootless for it in snapshot.nodes.values()):
-        warnings += (
-            f"ports {port.text} are served only to IPv4 clients of nodes that run as root: for "
-            f"other clients, a range may have at most {RELAYED_PORTS_MAX} ports"
-            for port in spec.ports
-            if port.count > RELAYED_PORTS_MAX
-        )
+    if ranges := unrelayed_ranges(port_keys(spec.ports)):
+        has_rootless = any(it.description.is_rootless for it in snapshot.nodes.values())
+        if is_in_local_cluster:
+            warnings.append(
+                f"ports {ranges} are not forwarded from this host to the local cluster: use a "
+                f"range of at most {RELAYED_PORTS_MAX} ports here"
+            )
+        elif has_rootless or _serves_ipv6(snapshot):
+            warnings.append(
+                f"ports {ranges} are served only to IPv4 clients of nodes that run as root: for "
+                f"other clients, a range may have at most {RELAYED_PORTS_MAX} ports"
+            )
     nodes = _eligible(spec, snapshot) if publishes_sctp(spec) else []
     if without := sorted(node_name(it) for it in nodes if not it.description.has_sctp):
         warnings.append(f"no tasks will be started on {', '.join(without)}: {SCTP_NEEDS}")

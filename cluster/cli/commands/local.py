@@ -22,6 +22,12 @@ from cluster.formats.local_cluster import (
 from cluster.local.control import ControlRequest, ControlResponse, ports_at, send_request
 from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
 from cluster.model.errors import ClusterError
+from dataplane.port_ranges import (
+    RANGE_PORTS_MIN,
+    RELAYED_PORTS_MAX,
+    format_ranges,
+    unrelayed_ranges,
+)
 
 RESPONSE_TIMEOUT_S = 2.0
 """Timeout of a status request to a node's daemon.
@@ -137,7 +143,7 @@ def status(directory: Path, style: str) -> None:
             n.address,
             n.host_address,
             n.socket,
-            ", ".join(f"{port}/{protocol}" for protocol, port in ports_at(response, n.name)),
+            format_ranges(ports_at(response, n.name), RANGE_PORTS_MIN),
         )
         for n in response.nodes
     ]
@@ -158,6 +164,11 @@ def status(directory: Path, style: str) -> None:
 
 def _warnings(layout: Layout, response: ControlResponse) -> list[str]:
     found = [f"failed to listen on {failed}" for failed in response.listen_errors]
+    published = (*response.ports, *((protocol, n) for _, protocol, n in response.host_ports))
+    if ranges := unrelayed_ranges(published):
+        found.append(
+            f"ports {ranges} are not forwarded: a range may have {RELAYED_PORTS_MAX} ports"
+        )
     running = [layout.node(node.name) for node in response.nodes if node.pid]
     found += [f"{node.name}: {why}" for node in running if (why := _node_error(layout, node))]
     stopped = [layout.node(node.name) for node in response.nodes if not node.pid]

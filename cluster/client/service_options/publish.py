@@ -9,10 +9,11 @@ from cluster.formats.engine_api.json_object import JsonObject
 from cluster.formats.engine_api.port_lists import numbers_text
 from cluster.model.syntax.port_labels import (
     ADDRESS,
+    FROM,
     HostBinding,
-    port_label,
-    split_port_label,
+    labels_by_port,
     with_addresses,
+    without_ports,
 )
 
 type Port = dict[str, object]
@@ -59,23 +60,30 @@ def updated_port_labels(
         click.UsageError: If an option is malformed, or would change the address of another port.
     """
     numbers = {port.number("PublishedPort") for port in kept}
-    if not added:
-        return {
-            label: value
-            for label, value in labels.items()
-            if (parts := split_port_label(label)) is None or parts[0] in numbers
-        }
+    try:
+        return _rebound(labels, numbers, added) if added else _only_for(labels, numbers)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+
+
+def _only_for(labels: Mapping[str, str], kept: set[int]) -> dict[str, str]:
     changed = dict(labels)
+    for option in (ADDRESS, FROM):
+        changed = without_ports(changed, labels_by_port(labels, option).keys() - kept, option)
+    return changed
+
+
+def _rebound(labels: Mapping[str, str], kept: set[int], added: Sequence[str]) -> dict[str, str]:
     _, bound = read_publish(added, {})
-    for number in {_binding(*each).published for each in bound_ports(added) if each[1]}:
-        label = port_label(number, ADDRESS)
-        if number in numbers and bound.get(label) != labels.get(label):
+    numbers = {_binding(*each).published for each in bound_ports(added) if each[1]}
+    old, new = labels_by_port(labels, ADDRESS), labels_by_port(bound, ADDRESS)
+    for number in sorted(numbers & kept):
+        if bound.get(new.get(number, "")) != labels.get(old.get(number, "")):
             raise click.UsageError(
                 f"port {number} must have the same addresses for all protocols: add the port "
                 "again for each of them"
             )
-        changed.pop(label, None)
-    return changed | bound
+    return without_ports(labels, numbers, ADDRESS) | bound
 
 
 def format_port(port: JsonObject) -> list[str]:

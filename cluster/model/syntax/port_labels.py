@@ -1,18 +1,22 @@
 """Names the `hivewire.port.*` labels, and derives them from host addresses (pure).
 
 The Engine API's port object has no address field, so the CLI and Compose store the address of
-`-p 10.0.0.5:8080:80` in a label. The daemon parses the labels in `access`.
+`-p 10.0.0.5:8080:80` in a label. The daemon parses the labels in `access`. A label is for one
+published port, or for a range such as `hivewire.port.49152-65535.address`.
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
+
+from dataplane.port_ranges import format_range, runs
 
 PORT_LABEL = "hivewire.port"
 ADDRESS, FROM = "address", "from"
 """The options of a port, which end the names of its labels."""
-_NAME = re.compile(rf"{re.escape(PORT_LABEL)}\.([1-9][0-9]{{0,4}})\.({ADDRESS}|{FROM})")
+_NUMBER = "([1-9][0-9]{0,4})"
+_NAME = re.compile(rf"{re.escape(PORT_LABEL)}\.{_NUMBER}(?:-{_NUMBER})?\.({ADDRESS}|{FROM})")
 _EVERY_ADDRESS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (nothing is bound here)
 
 
@@ -32,10 +36,54 @@ def port_label(port: int | str, option: str) -> str:
     return f"{PORT_LABEL}.{port}.{option}"
 
 
-def split_port_label(name: str) -> tuple[int, str] | None:
-    """Return the published port and the option that a label sets, or None for any other label."""
-    found = _NAME.fullmatch(name)
-    return None if found is None else (int(found[1]), found[2])
+def split_port_label(name: str) -> tuple[range, str] | None:
+    """Return the published ports and the option that a label sets, or None for any other label."""
+    if (found := _NAME.fullmatch(name)) is None:
+        return None
+    numbers = range(int(found[1]), int(found[2] or found[1]) + 1)
+    return (numbers, found[3]) if numbers else None
+
+
+def labels_by_port(labels: Iterable[str], option: str) -> dict[int, str]:
+    """Return the name of the label that sets `option` for each port that has one.
+
+    Raises:
+        ValueError: If two labels set it for the same port.
+    """
+    found: dict[int, str] = {}
+    for label in sorted(labels):
+        parts = split_port_label(label)
+        if parts is None or parts[1] != option:
+            continue
+        for number in parts[0]:
+            if found.setdefault(number, label) != label:
+                raise ValueError(
+                    f"the labels {found[number]} and {label} both apply to port {number}: "
+                    "remove one, or split the range"
+                )
+    return found
+
+
+def without_ports(
+    labels: Mapping[str, str], removed: Container[int], option: str
+) -> dict[str, str]:
+    """Return a copy of `labels` that no longer sets `option` for the `removed` ports.
+
+    The other ports of a range keep their value.
+
+    Raises:
+        ValueError: If two labels set the option for the same port.
+    """
+    names = labels_by_port(labels, option)
+    cut = {name for number, name in names.items() if number in removed}
+    rest = {n: labels[name] for n, name in names.items() if name in cut and n not in removed}
+    return {key: value for key, value in labels.items() if key not in cut} | _labels(rest, option)
+
+
+def _labels(values: Mapping[int, str], option: str) -> dict[str, str]:
+    """Return the labels that give each port its value, with one for each large range."""
+    found = runs(values, lambda number: (values[number], number))
+    return {port_label(format_range(run[0], len(run)), option): values[run[0]] for run in found}
 
 
 def split_short_port(text: str) -> tuple[str, str, str, str]:
@@ -70,15 +118,18 @@ def with_addresses(labels: Mapping[str, str], bindings: Iterable[HostBinding]) -
                 f"a port at the address {binding.address} needs a published port number, because "
                 "random ports are served at all addresses"
             )
-    changed = dict(labels)
+    names = labels_by_port(labels, ADDRESS)
+    added: dict[int, str] = {}
     for port, by_protocol in given.items():
         values = {_label_value(port, addresses) for addresses in by_protocol.values()}
         if len(values) > 1:
             raise ValueError(f"port {port} must have the same addresses for all protocols")
-        label, value = port_label(port, ADDRESS), values.pop()
-        if value and changed.setdefault(label, value) != value:
-            raise ValueError(f"the address of port {port} conflicts with the label {label}")
-    return changed
+        value = values.pop()
+        if value and port not in names:
+            added[port] = value
+        elif value and labels[names[port]] != value:
+            raise ValueError(f"the address of port {port} conflicts with the label {names[port]}")
+    return {**labels, **_labels(added, ADDRESS)}
 
 
 def _label_value(port: int, addresses: set[str]) -> str:

@@ -114,3 +114,32 @@ def test_docker_creates_updates_and_restricts_a_range(layout: Layout, docker: Do
     expect(layout, 0, PROBED)
     docker.hivewire("service", "update", "--detach", "--publish-rm=57000-65535/udp", "turn")
     expect(layout, 0, ("3478", "49152"))
+
+
+def test_range_at_an_address_has_one_label_and_survives_a_rollback(
+    layout: Layout, docker: Docker, tmp_path: Path
+) -> None:
+    address, label = layout.nodes[0].address, f"hivewire.port.{RANGE}"
+
+    def deploy(*ports: str, **labels: str) -> str:
+        turn = {"image": "host", "command": SERVER, "ports": ports, "deploy": {"labels": labels}}
+        (tmp_path / "stack.yml").write_text(json.dumps({"services": {"turn": turn}}))
+        return docker.hivewire("stack", "deploy", "-c", tmp_path / "stack.yml", "bound")
+
+    bound, sources = f"{address}:{RANGE}:{RANGE}/udp", {f"{label}.from": UNDERLAY_CLIENTS[0]}
+    output = deploy(bound, **sources)
+    assert f"ports {RANGE}/udp are not forwarded" in output
+    (service,) = json.loads(docker("service", "inspect", "bound_turn"))
+    assert [it for it in sorted(service["Spec"]["Labels"]) if it.startswith("hivewire.port")] == [
+        f"{label}.address",
+        f"{label}.from",
+    ]
+    deploy("3478:3478/udp", bound, **sources)
+    expect(layout, 0, PROBED)
+    expect(layout, 1, ("3478",))
+    expect(layout, 0, ("3478",), client=1)
+    docker.hivewire("stack", "rollback", "--yes", "bound")
+    expect(layout, 0, PROBED[1:])
+    docker.hivewire("service", "update", "--detach", "--publish-rm=49152-60000/udp", "bound_turn")
+    expect(layout, 0, ("65535",))
+    expect(layout, 0, (), client=1)
