@@ -37,9 +37,12 @@ from cluster.volumes.plan import MountPoint
 LAYER = "layer"
 """Subdirectory of the task's directory that holds its writable layer."""
 JOURNAL_SOCKET = "/run/systemd/journal/socket"
-DAEMON_OOM_SCORE = -900
-"""The daemon's adjustment under the packaged systemd unit. Shims and sidecars inherit it."""
-DATA_OOM_SCORE = -800
+_OOM_ABOVE_DAEMON = 100
+"""The least distance between the OOM score adjustments of the daemon and of a task."""
+_OOM_WITHOUT_DATA = 800
+"""Added for a task without data. It outweighs 80% of the host's memory."""
+_APP_NAME_CHARS_MAX = 48
+"""RFC 5424, section 6."""
 _OOM_SCORE_MAX = 1000
 _NOBODY = 65534
 """Default UID and GID of `host` tasks."""
@@ -207,13 +210,13 @@ def pinned_user(directory: Path, layers: Sequence[str], name: str, groups: Seque
 def oom_score_adjustment(run_spec: RunSpec, proc: Path = Path("/proc")) -> int:
     """Return a task's own adjustment, or else one that makes the kernel kill tasks with data last.
 
-    The defaults keep their distance from the daemon's adjustment, because a rootless daemon cannot
-    go below its own. For a daemon at -900, they are -800 with data and 0 without.
+    The defaults are never negative. Otherwise, a database that outgrows the host would make the
+    kernel kill SSH sessions and the host's services, which are at 0, before the database.
     """
     if run_spec.options.oom_score_adjustment:
         return run_spec.options.oom_score_adjustment
-    offset = max(0, int((proc / "self/oom_score_adj").read_bytes()) - DAEMON_OOM_SCORE)
-    return min(_OOM_SCORE_MAX, offset + (DATA_OOM_SCORE if _has_data(run_spec) else 0))
+    with_data = max(0, int((proc / "self/oom_score_adj").read_bytes()) + _OOM_ABOVE_DAEMON)
+    return min(_OOM_SCORE_MAX, with_data + (0 if _has_data(run_spec) else _OOM_WITHOUT_DATA))
 
 
 def _has_data(run_spec: RunSpec) -> bool:
@@ -261,7 +264,8 @@ def log_forwarding(run_spec: RunSpec) -> LogForwarding | None:
         encoded = b"".join(journal_field(key, value.encode()) for key, value in fields.items())
         return ("unixgram", JOURNAL_SOCKET, 0), JOURNAL, 0, encoded
     style, host = options.get("syslog-format", ""), socket.gethostname()
-    origin = {"": f"{tag}:", "rfc3164": f"{host} {tag}:"}.get(style, f"{host} {tag} - - -")
+    rfc5424 = f"{host} {tag[-_APP_NAME_CHARS_MAX:]} - - -"  # a name's end tells its replicas apart
+    origin = {"": f"{tag}:", "rfc3164": f"{host} {tag}:"}.get(style, rfc5424)
     return syslog_receiver(options), style, syslog_facility(options), origin.encode()
 
 

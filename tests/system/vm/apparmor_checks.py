@@ -11,8 +11,10 @@ from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import psutil
 import pytest
 
+from cluster.aio.waiting import poll_until
 from cluster.linux.apparmor import PROFILE, profile_of
 from cluster.model.container import ContainerOptions, Mount, MountKind
 from cluster.node.doctor.host_checks import check_apparmor
@@ -145,6 +147,20 @@ async def test_signals_reach_the_task(harness: Harness, kind: str) -> None:
     task = await harness.start(kind, "trap '' TERM; exec sleep 1000")
     await harness.runtime.stop(task.task_id, signal="SIGKILL", grace_s=60)
     assert (await harness.runtime.wait(task.task_id)).code == 128 + signal.SIGKILL
+
+
+@pytest.mark.parametrize("mechanism", ["cgroup", "signal"])
+async def test_task_is_paused_and_resumed(harness: Harness, mechanism: str, monkeypatch) -> None:
+    if mechanism == "signal":
+        monkeypatch.setattr(harness.runtime._pauser, "_control_file", lambda _: None)
+    task = await harness.start("container", "while :; do :; done")
+    process = psutil.Process(await harness.runtime.main_pid(task.task_id))
+    assert profile_of(process.pid) == PROFILE
+    async with harness.runtime.paused([task.task_id], 60):
+        frozen_at = process.cpu_times()
+        await asyncio.sleep(1)
+        assert process.cpu_times() == frozen_at
+    assert await poll_until(lambda: process.cpu_times() != frozen_at, 60, 0.1)
 
 
 async def test_helpers_work_under_the_profile(harness: Harness, tmp_path: Path) -> None:

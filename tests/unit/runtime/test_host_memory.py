@@ -145,9 +145,9 @@ def test_rootless_node_measures_the_slice_around_it_without_its_cache(tmp_path: 
 
 @pytest.mark.parametrize(
     ("daemon", "expected"),
-    [(-1000, [-800, 0]), (-900, [-800, 0]), (0, [100, 900]), (200, [300, 1000])],
+    [(-1000, [0, 800]), (-900, [0, 800]), (0, [100, 900]), (200, [300, 1000])],
 )
-def test_tasks_with_data_rank_between_the_daemon_and_other_tasks(
+def test_tasks_with_data_rank_between_the_hosts_programs_and_other_tasks(
     tmp_path: Path, daemon: int, expected: list[int]
 ) -> None:
     proc = write(tmp_path, {"self/oom_score_adj": daemon})

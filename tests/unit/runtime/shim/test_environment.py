@@ -99,7 +99,7 @@ async def test_shim_keeps_the_daemons_oom_score_and_exec_gets_the_tasks(
 
 def task_score() -> int:
     """Return the score of a task without data, which is 0 under the packaged unit."""
-    return min(1000, oom_score(os.getpid()) + 900)
+    return min(1000, max(800, oom_score(os.getpid()) + 900))
 
 
 def oom_score(pid: int) -> int:

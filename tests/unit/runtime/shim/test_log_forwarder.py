@@ -82,6 +82,12 @@ def test_syslog_message_has_the_selected_format(style: str, pattern: bytes) -> N
     assert re.fullmatch(pattern, message)
 
 
+def test_rfc5424_app_name_is_the_end_of_a_long_tag() -> None:
+    options = (("syslog-format", "rfc5424"), ("tag", "x" * 60 + "{{.Name}}"))
+    (message,) = encoded(LogDriver("syslog", options=options), b"oh")
+    assert message.split()[3] == b"web.1.t".rjust(48, b"x")
+
+
 async def own_log(runtime: SupervisedRuntime, task: RunSpec, until: bytes) -> bytes:
     """Follow a task's log, and return it up to the first line that contains `until`."""
     found: list[bytes] = []
