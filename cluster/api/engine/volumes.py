@@ -23,8 +23,9 @@ from cluster.model.errors import (
     UnavailableError,
     UnimplementedError,
 )
+from cluster.model.ids import TaskId
 from cluster.model.stack.image_volumes import is_random_name
-from cluster.model.task import Task, is_ended, is_standalone
+from cluster.model.task import Task, is_ended, is_standalone, task_name
 from cluster.volumes.catalog import ANONYMOUS, Volume, VolumeRequest
 from cluster.volumes.store import VolumeStore
 
@@ -42,7 +43,7 @@ async def list_volumes(backend: LocalNode, request: web.Request) -> web.Response
     filters = read_filters_untrusted(request.query.get("filters", ""), _FILTERS)
     dangling = filters.flag("dangling")
     found = [
-        volume_view(backend.volumes, volume)
+        volume_view(backend.volumes, volume) | await _anonymous_status(backend, volume)
         for volume in await backend.volumes.volumes()
         if filters.pattern("name", volume.name)
         and filters.exact("driver", DRIVER)
@@ -50,6 +51,14 @@ async def list_volumes(backend: LocalNode, request: web.Request) -> web.Response
         and (dangling is None or dangling is not await _is_used(backend, volume))
     ]
     return json_response({"Volumes": found, "Warnings": None})
+
+
+async def _anonymous_status(backend: LocalNode, volume: Volume) -> Json:
+    """Name the tasks of an anonymous volume, whose own name says nothing, in Docker's `Status`."""
+    users = await backend.volumes.users(volume.name) if ANONYMOUS in volume.labels else ()
+    tasks = assigned_tasks(backend)
+    names = sorted(task_name(tasks[it]) for it in map(TaskId, users) if it in tasks)
+    return {"Status": {"AnonymousVolumeOf": names}} if names else {}
 
 
 @routes.get("/volumes/{id}")

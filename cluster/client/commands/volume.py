@@ -102,7 +102,9 @@ def _cluster_rows(
         node_id = node.text("ID")
         name = node.text("Spec.Name") or node.text("Description.Hostname")
         for item in own_volumes if node_id == own_id else _remote_volumes(daemon, node, filters):
-            details = {"Node": name, "Owner": "", "Status": "not bound", "Binding": "none"}
+            tasks = item.texts("Status.AnonymousVolumeOf")
+            status = "anonymous" if tasks else "not bound"
+            details = {"Node": name, "Owner": ",".join(tasks), "Status": status, "Binding": "none"}
             rows[item.text("Name"), node_id] = _row(item) | details
     for copy in daemon.get(_STALE_PATH).items():
         key = (copy.text("Name"), copy.text("NodeID"))
@@ -115,7 +117,8 @@ def _cluster_rows(
             continue
         details = {"Driver": "local", "Node": binding.text("Node"), "Owner": ""}
         row = rows.setdefault(key, _row(binding) | details)
-        row["Owner"] = ",".join(filter(None, (row["Owner"], binding.text("Owner"))))
+        others = "" if row.get("Binding") == "none" else row["Owner"]
+        row["Owner"] = ",".join(filter(None, (others, binding.text("Owner"))))
         row["Status"] = "bound" if state == "ready" else f"bound, node {state}"
         row["Binding"] = "lost" if state == "removed" else "bound"
         if binding.flag("Moving"):
