@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from cluster.aio import request_shares
 from cluster.api import tcp_port
-from cluster.api.admission import capacity
+from cluster.api.admission import capacity, unusable_values
 from cluster.api.engine import archives, execs, image_transfers
 from cluster.api.http import connection_quota, request
 from cluster.client.compose import interpolation, project, reader
@@ -60,6 +60,10 @@ SECTIONS: dict[str, list[tuple[str, int | str] | tuple[str, int | str, str]]] = 
         ("Tasks on a node", filters.TASKS_PER_NODE_MAX, "Further tasks stay pending."),
         ("Characters in a service's name", names.NAME_LENGTH_MAX),
         ("Aliases of a service on a network", records.ALIASES_MAX),
+        (
+            "Bytes of an argument, or of a variable with its name",
+            unusable_values.ARGUMENT_BYTES_MAX,
+        ),
         ("DNS servers", node_network.RESOLVERS_MAX),
         ("Devices", devices.DEVICES_MAX),
         ("Hostnames of a service", labels.HOSTNAMES_MAX),
@@ -73,7 +77,7 @@ SECTIONS: dict[str, list[tuple[str, int | str] | tuple[str, int | str, str]]] = 
     "Published ports": [
         (
             "Ports of a service",
-            service_spec.PORT_ENTRIES_MAX,
+            capacity.PORT_ENTRIES_MAX,
             (
                 f"A range of {port_ranges.RANGE_PORTS_MIN} or more counts as one if it has the "
                 "same numbers inside the container, as in `49152-65535:49152-65535/udp`."

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from cluster.api.admission.capacity import RANGE_BACKENDS_MAX
+from cluster.api.admission.capacity import PORT_ENTRIES_MAX, RANGE_BACKENDS_MAX
 from cluster.client.compose import interpolation, project, reader
 from cluster.client.compose.stack import translate
 from cluster.client.compose.tree import ComposeError
@@ -26,7 +26,7 @@ from cluster.control.admission import AUX_ADDRESSES_MAX, SUBNETS_MAX
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
 from cluster.endpoint_records.records import ALIASES_MAX
 from cluster.formats.engine_api.node_network import RESOLVERS_MAX
-from cluster.formats.engine_api.service_spec import PORT_ENTRIES_MAX, REPLICAS_MAX
+from cluster.formats.engine_api.service_spec import REPLICAS_MAX
 from cluster.formats.user_file import FILE_BYTES_MAX
 from cluster.model import labels
 from cluster.model.secret_config import CONFIG_BYTES_MAX, SECRET_BYTES_MAX

@@ -1,7 +1,6 @@
 """Builds the files that a task mounts from its secrets and configs."""
 
-import posixpath
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 
 from cluster.agent.tasks.run_spec import NodeFacts
 from cluster.model.assignment import FileContent
@@ -9,12 +8,11 @@ from cluster.model.container import FileReference
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import FileId
 from cluster.model.secret_config import template_data, template_text
-from cluster.model.service import TaskSpec
+from cluster.model.service import TaskSpec, file_paths
 from cluster.model.stack.shipped_directories import shipped_place
 from cluster.model.task import Task
 from cluster.model.templates import Functions, expand, values_of
 from cluster.runtime.base import TaskFile
-from cluster.runtime.shim.secret_mounts import SECRETS
 
 TASK_FILES_BYTES_MAX = 32 * 1024 * 1024
 """Maximum total size of one task's secrets and configs, after template expansion."""
@@ -64,7 +62,7 @@ def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFil
         "env": lambda name: dict(spec.environment).get(name, ""),
     }
     files: list[TaskFile] = []
-    for path, reference in _paths(spec):
+    for path, reference in file_paths(spec):
         content = contents[reference.id]
         data = content.data
         if content.is_template:
@@ -74,14 +72,6 @@ def task_files(task: Task, node: NodeFacts, contents: Contents) -> tuple[TaskFil
         access = (reference.uid, reference.gid, reference.mode)
         files.append(TaskFile(path, take(data), *access, is_shipped=is_shipped))
     return tuple(files)
-
-
-def _paths(spec: TaskSpec) -> Iterable[tuple[str, FileReference]]:
-    """Yield each file's absolute path, resolving relative targets as Docker does."""
-    for directory, references in ((SECRETS, spec.secrets), ("/", spec.configs)):
-        for reference in references:
-            path = posixpath.normpath(posixpath.join(directory, reference.target))
-            yield f"/{path.lstrip('/')}", reference
 
 
 def _find(kind: str, references: tuple[FileReference, ...], name: str) -> FileReference:

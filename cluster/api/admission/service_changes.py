@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from cluster.api.admission import retired_secrets
 from cluster.api.admission.bound_data import check_bound_data, unmounted_volume_warnings
-from cluster.api.admission.capacity import check_capacity
+from cluster.api.admission.capacity import PORT_ENTRIES_MAX, check_capacity
 from cluster.api.admission.egress_checks import check_egress, check_running_tasks
 from cluster.api.admission.hostnames import certificate_warnings, check_hostnames
 from cluster.api.admission.http_routing import routing_warnings
@@ -24,6 +24,7 @@ from cluster.api.admission.service_warnings import (
 )
 from cluster.api.admission.shared_names import shared_name_warnings
 from cluster.api.admission.tls_checks import admission_warnings
+from cluster.api.admission.unusable_values import check_usable
 from cluster.api.admission.volume_checks import (
     interruption_warnings,
     split_volume_warnings,
@@ -40,7 +41,6 @@ from cluster.control.constraints import parse_constraints
 from cluster.formats.engine_api.fields import Json, as_object
 from cluster.formats.engine_api.ignored_settings import ignored_setting_warnings
 from cluster.formats.engine_api.service_spec import (
-    PORT_ENTRIES_MAX,
     read_service_spec,
     with_network_ids,
     with_port_ranges,
@@ -209,7 +209,7 @@ def spec_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> l
         *unpinned_warnings(spec, current),
         *local_image_warnings(spec, current),
         *admission_warnings([spec], snapshot),
-        *port_warnings(spec, current, snapshot),
+        *port_warnings(spec, current, snapshot, is_in_local_cluster=facts.is_in_local_cluster),
     ]
 
 
@@ -322,9 +322,11 @@ def check_spec(
                 "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
                 f"service {other.spec.name} already exists"
             )
+    current = _current_spec(spec, snapshot)
+    check_usable(spec.task, None if current is None else current.task)
     check_capacity(spec, service_id, snapshot)
     check_ingress(spec, snapshot)
-    check_reachable(spec, _current_spec(spec, snapshot), snapshot)
+    check_reachable(spec, current, snapshot)
     try:
         check_ports(spec, snapshot, service_id)
     except FailedPreconditionError as error:

@@ -4,7 +4,6 @@ An unsupported Docker option is rejected rather than ignored whenever ignoring i
 task's permissions or the data visible to it.
 """
 
-import posixpath
 import re
 from dataclasses import replace
 
@@ -276,7 +275,7 @@ def read_references(kind: FileKind, container: Fields) -> tuple[FileReference, .
         target = file.text("Name")
         if not name or not item.text(f"{title}ID"):
             raise InvalidArgumentError(f"{_INVALID}malformed {kind} reference")
-        if not target.strip("/") or posixpath.basename(target) in (".", ".."):
+        if not target.strip("/"):
             raise InvalidArgumentError(
                 f"{_INVALID}malformed file target reference, invalid file target name provided"
             )

@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from cluster.formats.engine_api.fields import Fields, Json
 from cluster.formats.engine_api.values import timestamp
-from cluster.model.container import HOST_GATEWAY, ContainerOptions, DnsOptions, NodeNetwork
+from cluster.model.container import HOST_GATEWAY, DnsOptions, NodeNetwork
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import NetworkAttachmentSpec, PortSpec
 from cluster.model.task import SHORT_ID_LENGTH
@@ -120,23 +120,6 @@ def split_networks(
         )
         raise InvalidArgumentError(f"a service on network {own[0]} cannot publish ports: {why}")
     return others, own[0]
-
-
-def check_network_options(options: ContainerOptions) -> None:
-    """Raise `InvalidArgumentError` for an option that cannot work on the task's network."""
-    if options.network is NodeNetwork.HOST:
-        if name := next((it for it, _ in options.sysctls if it.startswith("net.")), ""):
-            raise InvalidArgumentError(
-                f"invalid sysctl {name!r}: a task on network host cannot change the host's "
-                "settings. Remove it, and set it on the nodes with sysctl(8)"
-            )
-        return
-    for server in options.dns.servers:
-        zone = server.partition("%")[2]
-        if zone and not zone.isdecimal():
-            raise InvalidArgumentError(
-                f"invalid DNS server {server!r}: expected an address without an interface name"
-            )
 
 
 def node_network_view(network: NodeNetwork) -> Json:

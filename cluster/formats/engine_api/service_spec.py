@@ -15,7 +15,6 @@ from cluster.formats.engine_api.fields import UINT64_MAX, Fields, Json, as_objec
 from cluster.formats.engine_api.generic_resources import read_generic_reservations
 from cluster.formats.engine_api.log_driver import read_log_driver
 from cluster.formats.engine_api.node_network import (
-    check_network_options,
     find_node_network,
     split_networks,
 )
@@ -58,8 +57,6 @@ from cluster.model.syntax.host_port import PORT_MAX
 from cluster.model.volume import check_node_bound, check_shared_volumes
 from dataplane.port_ranges import RANGE_PORTS_MIN
 
-PORT_ENTRIES_MAX = 5000
-"""Maximum number of a service's published ports, apart from ranges. They fit one Raft entry."""
 REPLICAS_MAX = 10_000
 """Maximum number of replicas per service. A larger number is most likely a typo."""
 CPU_NANOS_MIN = 1_000_000
@@ -97,7 +94,6 @@ def read_service_spec(body: Json) -> ServiceSpec:
     networks, own = split_networks(task.networks, ports)
     labels = spec.text_map("Labels")
     options = msgspec.structs.replace(task.options, network=own, devices=read_devices(labels))
-    check_network_options(options)
     settings = read_settings(labels)
     check_node_bound(task, settings)
     check_shared_volumes(task, settings)
@@ -297,14 +293,6 @@ def _check_ports(ports: list[PortSpec]) -> None:
     published = [(p.protocol, p.published_port) for p in ports if p.published_port]
     if len(published) != len(set(published)):
         raise InvalidArgumentError(f"{_INVALID}EndpointSpec: duplicate published ports provided")
-    # The kernel cannot shift a range, so it needs a rule for each port that changes its number.
-    entries = sum(1 if it.published_port == it.target_port else it.count for it in as_ranges(ports))
-    if entries > PORT_ENTRIES_MAX:
-        raise InvalidArgumentError(
-            f"too many published ports: {entries}, but the limit is {PORT_ENTRIES_MAX}. A range "
-            "counts as one port if it has the same numbers inside the container, as in "
-            "49152-65535:49152-65535/udp"
-        )
 
 
 def _choice[Member: (EndpointMode, PublishMode, RestartCondition)](

@@ -20,7 +20,7 @@ from cluster.endpoint_records.records import ALIASES_MAX
 from cluster.formats.engine_api.container_spec import read_container_spec
 from cluster.formats.engine_api.fields import Fields, Json, as_list, as_object
 from cluster.formats.engine_api.log_driver import ignored_log_options, read_log_driver
-from cluster.formats.engine_api.node_network import check_network_options, split_networks
+from cluster.formats.engine_api.node_network import split_networks
 from cluster.formats.engine_api.request_keys import (
     CONTAINER_CREATE,
     CONTAINER_UPDATE,
@@ -161,13 +161,11 @@ def _task_spec(container: Fields, config: Fields, host: Fields) -> TaskSpec:
         raise InvalidArgumentError(
             "user specified IP address is supported on user defined networks only"
         )
-    options = msgspec.structs.replace(spec.options, network=own)
-    check_network_options(options)
     return replace(
         spec,
         networks=networks,
         log_driver=read_log_driver(_logging(host)),
-        options=options,
+        options=msgspec.structs.replace(spec.options, network=own),
         limits=Resources(
             nano_cpus=host.integer("NanoCPUs"),
             memory_bytes=host.integer("Memory"),

@@ -13,6 +13,7 @@ from aiohttp import web
 from cluster.api.admission.ineffective_settings import check_container_limits
 from cluster.api.admission.port_checks import container_port_warnings
 from cluster.api.admission.service_warnings import socket_warnings, trust_warnings
+from cluster.api.admission.unusable_values import check_usable
 from cluster.api.backend.local_node import LocalNode, assigned_tasks
 from cluster.api.docker_json.container import container_state
 from cluster.api.docker_json.run.settings import read_settings
@@ -61,6 +62,7 @@ async def create(backend: LocalNode, request: web.Request) -> web.Response:
     reject_builder(request.query.get("name", ""))
     body = await read_body_untrusted(request)
     spec = read_run(body)
+    check_usable(spec)
     check_container_limits(spec, backend.engine_info())
     is_stored = is_container_image(spec.image)
     store = backend.images

@@ -6,16 +6,17 @@ from random import Random
 
 import pytest
 
-from cluster.api.admission.service_changes import create_change
+from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.endpoint_records.build import build_records
 from cluster.endpoint_records.records import Phase, decode_body_untrusted, encode_body
 from cluster.formats.engine_api.service_spec import read_service_spec
-from cluster.model.errors import FailedPreconditionError
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
 from cluster.model.ids import ServiceId
 from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.service import Service
 from cluster.state.changes import PutService
 from cluster.store.proposer import checked_command
+from dataplane.access import Access
 from tests.fakes.backend import MemoryBackend
 from tests.support.limit_trials import ON_NETWORK, ports, replicas, service
 from tests.unit.api.caller import Caller, service_spec
@@ -81,3 +82,67 @@ async def test_services_share_the_addresses_of_a_network(api: Caller) -> None:
     error = await api.refused("POST", path, 400, body)
     assert "needs 3 addresses, but the network has 5, of which other services need 3" in error
     await api.post(*service(name="other", task=ON_NETWORK, Mode=replicas(1)), 201)
+
+
+async def test_label_of_a_range_restricts_each_port(api: Caller, backend: MemoryBackend) -> None:
+    labels = {"hivewire.port.5000-5099.address": "10.0.0.5", "hivewire.port.5050.from": "10.0.0.9"}
+    await api.post(*service(Labels=labels, EndpointSpec=ports(range(5000, 5101))), 201)
+    (stored,) = backend.snapshot().services.values()
+    bound = ("10.0.0.5/32",)
+    assert [(it.text, it.access) for it in stored.endpoint.ports] == [
+        ("5000-5049/udp", Access(bound)),
+        ("5050/udp", Access(bound, ("10.0.0.9/32",))),
+        ("5051-5099/udp", Access(bound)),
+        ("5100/udp", Access()),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("names", "error"),
+    [
+        (["4990-5089"], "does not publish port 4990"),
+        (["5099-5000"], "unknown label"),
+        (["5000-5099", "5050"], "both apply to port 5050"),
+    ],
+)
+async def test_unclear_label_of_a_range_is_refused(api: Caller, names, error: str) -> None:
+    labels = {f"hivewire.port.{it}.from": "10.0.0.9" for it in names}
+    path, body = service(Labels=labels, EndpointSpec=ports(range(5000, 5100)))
+    assert error in await api.refused("POST", path, 400, body)
+
+
+@pytest.mark.usefixtures("api")
+def test_local_cluster_warns_of_a_range_that_it_does_not_forward(backend: MemoryBackend) -> None:
+    spec = read_service_spec(service_spec(EndpointSpec=ports([3478, *TURN[:5001]])))
+    facts = replace(backend.engine_info(), is_in_local_cluster=True)
+    (warning,) = (it for it in spec_warnings(spec, backend.snapshot(), facts) if "ports" in it)
+    assert warning.startswith("ports 49152-54152/udp are not forwarded from this host")
+
+
+async def test_replicas_that_no_node_has_room_for_are_not_counted(api: Caller) -> None:
+    await api.post("/networks/create", {"Name": "app", "Driver": "overlay"}, 201)
+    spread = {**ON_NETWORK, "Placement": {"MaxReplicas": 1}}
+    body = service(task=spread, Mode=replicas(5000), EndpointSpec=ports(range(5000, 5100)))[1]
+    await api.post("/services/create?dryRun=1", body, 200)
+
+
+@pytest.mark.usefixtures("api")
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"EndpointSpec": ports(range(10_000, 15_001), shift=1)},
+        {"EndpointSpec": ports(range(5000, 5100)), "Mode": replicas(2000)},
+        {"container": {"DNSConfig": {"Nameservers": ["192.0.2.1", "fe80::1%eth0"]}}},
+        {"container": {"User": "a:b:c"}},
+    ],
+    ids=["ports", "backends", "DNS server", "user"],
+)
+def test_service_of_an_earlier_release_stays_updatable(backend: MemoryBackend, changes) -> None:
+    body = service(**changes)[1]
+    stored, snapshot = Service(ServiceId("s"), read_service_spec(body)), backend.snapshot()
+    with pytest.raises(InvalidArgumentError):
+        create_change(stored, snapshot, 0.0, {})
+    snapshot = replace(snapshot, services={stored.id: stored})
+    port = {"PublishedPort": 80, "TargetPort": 80, "PublishMode": "host"}
+    body["EndpointSpec"] = {"Ports": [*body.get("EndpointSpec", {}).get("Ports", [])[1:], port]}
+    assert update_change(stored, body, snapshot, 0.0).service.spec.ports != stored.spec.ports

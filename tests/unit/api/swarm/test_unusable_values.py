@@ -40,3 +40,36 @@ async def test_directory_is_refused_as_the_target_of_a_secret(api: Caller, targe
 async def test_ip_address_is_refused_as_a_hostname(api: Caller) -> None:
     body = web("203.0.113.5", tls="passthrough")
     assert "expected a DNS name" in await api.refused("POST", "/services/create", 400, body)
+
+
+def file(kind: str, name: str, target: str) -> dict[str, object]:
+    return {f"{kind}ID": name, f"{kind}Name": name, "File": {"Name": target}}
+
+
+@pytest.mark.parametrize(
+    ("container", "error"),
+    [
+        ({"Env": ["A=" + "é" * 65_535]}, "variable 'A': it has 131072 bytes"),
+        ({"Args": ["x" * 131_072]}, "argument of the command"),
+        ({"Healthcheck": {"Test": ["CMD-SHELL", "x" * 131_072]}}, "health check"),
+        ({"User": "a:b:c"}, "expected USER or USER:GROUP"),
+        ({"Mounts": [{"Type": "tmpfs", "Target": "/proc/"}]}, "cannot replace /proc"),
+        (
+            {"Secrets": [file("Secret", "a", "key"), file("Secret", "b", "/run/secrets/./key")]},
+            "'a' and 'b' have a conflicting target",
+        ),
+        (
+            {
+                "Secrets": [file("Secret", "a", "key")],
+                "Configs": [file("Config", "b", "run/secrets/key")],
+            },
+            "conflicting target: '/run/secrets/key'",
+        ),
+    ],
+)
+async def test_value_that_no_task_can_start_with_is_refused(
+    api: Caller, container: dict[str, object], error: str
+) -> None:
+    message = await api.refused("POST", "/services/create", 400, service(container, "bridge"))
+    assert error in message
+    assert len(message) < 200
