@@ -13,9 +13,10 @@
     mode: "0644"
   when: hivewire_packages is match('https://')
 
-# cloud-init and unattended-upgrades hold apt's locks in a server's first minutes.
+# cloud-init and unattended-upgrades hold apt's locks in a server's first minutes. The apt module
+# would fail without a reachable mirror.
 - name: Update the package lists, and wait for other package managers
-  ansible.builtin.command: apt-get -q update
+  ansible.builtin.command: apt-get -q update  # noqa: command-instead-of-module
   environment:
     LC_ALL: C.UTF-8
   register: hivewire_apt
