@@ -16,6 +16,7 @@ from pathlib import Path
 import psutil
 
 from cluster.api.admission.capacity import PORT_ENTRIES_MAX, RANGE_BACKENDS_MAX
+from cluster.api.admission.unusable_values import ARGUMENT_BYTES_MAX
 from cluster.client.compose import interpolation, project, reader
 from cluster.client.compose.stack import translate
 from cluster.client.compose.tree import ComposeError
@@ -24,13 +25,18 @@ from cluster.client.stack.loading import load_project
 from cluster.client.stack.project_files import read_project_file
 from cluster.control.admission import AUX_ADDRESSES_MAX, SUBNETS_MAX
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
+from cluster.control.standalone.containers import CONTAINERS_MAX, NODE_PORTS_MAX
 from cluster.endpoint_records.records import ALIASES_MAX
 from cluster.formats.engine_api.node_network import RESOLVERS_MAX
 from cluster.formats.engine_api.service_spec import REPLICAS_MAX
+from cluster.formats.pki.certificates import new_request
 from cluster.formats.user_file import FILE_BYTES_MAX
 from cluster.model import labels
+from cluster.model.cluster import USERS_MAX
 from cluster.model.secret_config import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from cluster.model.stack.names import NAME_LENGTH_MAX
+from cluster.model.standalone import CONTAINER_PORTS_MAX
+from cluster.model.syntax.devices import DEVICES_MAX
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import service_spec, serving
 
@@ -38,6 +44,8 @@ MEMORY_BYTES_MAX = 512 * 2**20
 """The address space that a trial may add to its process."""
 
 type Request = tuple[str, object]
+type Requests = list[Request]
+"""Requests that are sent in order, until one fails."""
 type Files = dict[str, str | int]
 """The files of a project. A number stands for a sparse file of that size."""
 
@@ -47,7 +55,7 @@ class Trial:
     """A limit, and the text that its error must have."""
 
     limit: int
-    build: Callable[[int], Request | Files]
+    build: Callable[[int], Request | Requests | Files]
     error: str
     beyond: int = 0
     """The size that is far beyond the limit. By default, that is 100 times the limit."""
@@ -84,6 +92,23 @@ def network(*subnets: dict) -> Request:
 
 def file_object(kind: str, size: int) -> Request:
     return f"/{kind}/create", {"Name": "f", "Data": base64.b64encode(bytes(size)).decode()}
+
+
+def container(port_count: int = 0) -> Request:
+    bindings = {f"{1000 + it}/udp": [{"HostPort": ""}] for it in range(port_count)}
+    body = {"Image": "host", "Cmd": ["true"], "HostConfig": {"PortBindings": bindings}}
+    return "/containers/create", body
+
+
+def users(count: int) -> Requests:
+    user = {"Role": "admin", "Expiry": 10**12, "CSR": new_request().csr.decode()}
+    return [("/hivewire/users/create", {**user, "Name": f"u{it}"}) for it in range(count)]
+
+
+def hostnames(count: int) -> Request:
+    names = ",".join(f"h{it}.example.com" for it in range(count))
+    options = {"hivewire.https.port": "80", "hivewire.https.tls": "passthrough"}
+    return service(Labels={"hivewire.https": names, **options})
 
 
 def compose(web=None, **top) -> Files:
@@ -137,6 +162,23 @@ TRIALS = {
         lambda n: listed("hivewire.allow", map("s{}".format, range(n))),
         "100",
     ),
+    "hostnames": Trial(labels.HOSTNAMES_MAX, hostnames, "1 to 100"),
+    "devices": Trial(
+        DEVICES_MAX,
+        lambda n: listed("hivewire.devices", map("/dev/video{}".format, range(n))),
+        "64",
+    ),
+    "bytes of an argument": Trial(
+        ARGUMENT_BYTES_MAX, lambda n: service({"Args": ["x" * n]}), "131071", beyond=3_000_000
+    ),
+    "containers": Trial(
+        CONTAINERS_MAX, lambda n: [container()] * n, "limit of 100 containers", is_expensive=True
+    ),
+    "ports of a container": Trial(CONTAINER_PORTS_MAX, container, "at most 500", beyond=5000),
+    "ports of all containers": Trial(
+        NODE_PORTS_MAX, lambda n: [container(200)] * (n // 200), "at most 2000", is_expensive=True
+    ),
+    "users": Trial(USERS_MAX, users, "limit of 256 users", is_expensive=True),
     "bytes of variables": Trial(
         600_000,
         lambda n: service({"Env": [f"V{i:06}={'x' * 89}" for i in range(n // 100)]}),
@@ -244,18 +286,20 @@ def memory_cap() -> Generator[None]:
         resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
 
 
-async def attempt(given: Request | Files, directory: Path) -> str:
-    """Send a request to a new manager, or load a project. Return the error, or "" if none."""
+async def attempt(given: Request | Requests | Files, directory: Path) -> str:
+    """Send requests to a new manager, or load a project. Return the error, or "" if none."""
     if isinstance(given, dict):
         return _load(given, directory)
-    path, body = given
     async with serving(MemoryBackend()) as api:
         await api.post("/swarm/init", {})
         await api.post("/networks/create", {"Name": "app", "Driver": "overlay"}, 201)
-        data, headers = BytesIO(json.dumps(body).encode()), {"Content-Type": "application/json"}
-        async with api.client.post(path, data=data, headers=headers) as response:
-            assert response.status < 500
-            return "" if response.ok else (await response.json())["message"]
+        for path, body in given if isinstance(given, list) else [given]:
+            data, headers = BytesIO(json.dumps(body).encode()), {"Content-Type": "application/json"}
+            async with api.client.post(path, data=data, headers=headers) as response:
+                assert response.status < 500
+                if not response.ok:
+                    return (await response.json())["message"]
+    return ""
 
 
 def _load(files: Files, directory: Path) -> str:

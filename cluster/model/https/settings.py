@@ -120,7 +120,12 @@ def read_locations(text: str) -> tuple[Location, ...]:
     for item in text.split(","):
         hostname, slash, path = item.strip().partition("/")
         found[Location(hostname.lower(), (slash + path).removesuffix("/"))] = None
-    if len(found) > HOSTNAMES_MAX or not all(_is_name(it.hostname) for it in found):
+    if len(found) > HOSTNAMES_MAX:
+        raise InvalidArgumentError(
+            f"invalid label {LABEL}: expected 1 to {HOSTNAMES_MAX} comma-separated hostnames, "
+            f"found {len(found)}"
+        )
+    if not all(_is_name(it.hostname) for it in found):
         raise InvalidArgumentError(
             f"invalid label {LABEL} {text!r}: expected 1 to {HOSTNAMES_MAX} comma-separated "
             "hostnames, each with an optional path, such as example.com,app.example.com/api"
