@@ -111,13 +111,15 @@ def _cluster_rows(
         if key in rows or not filters:
             details = {"Driver": "local", "Node": copy.text("Node"), "Owner": ""}
             rows.setdefault(key, _row(copy) | details).update(Status="stale copy", Binding="stale")
+    bound: set[tuple[str, str]] = set()
     for binding in daemon.get(BINDINGS_PATH).items():
         key, state = (binding.text("Name"), binding.text("NodeID")), binding.text("NodeState")
         if filters and key not in rows:  # only a volume's node can evaluate filters
             continue
         details = {"Driver": "local", "Node": binding.text("Node"), "Owner": ""}
         row = rows.setdefault(key, _row(binding) | details)
-        others = "" if row.get("Binding") == "none" else row["Owner"]
+        others = row["Owner"] if key in bound else ""  # a replica takes the place of its tasks
+        bound.add(key)
         row["Owner"] = ",".join(filter(None, (others, binding.text("Owner"))))
         row["Status"] = "bound" if state == "ready" else f"bound, node {state}"
         row["Binding"] = "lost" if state == "removed" else "bound"

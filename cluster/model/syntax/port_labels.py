@@ -9,12 +9,13 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
-
-from dataplane.port_ranges import format_range, runs
+from itertools import groupby
 
 PORT_LABEL = "hivewire.port"
 ADDRESS, FROM = "address", "from"
 """The options of a port, which end the names of its labels."""
+_RANGE_PORTS_MIN = 32
+"""The number of consecutive ports from which a derived label is for a range."""
 _NUMBER = "([1-9][0-9]{0,4})"
 _NAME = re.compile(rf"{re.escape(PORT_LABEL)}\.{_NUMBER}(?:-{_NUMBER})?\.({ADDRESS}|{FROM})")
 _EVERY_ADDRESS = frozenset({"0.0.0.0", "::"})  # noqa: S104  (nothing is bound here)
@@ -82,8 +83,14 @@ def without_ports(
 
 def _labels(values: Mapping[int, str], option: str) -> dict[str, str]:
     """Return the labels that give each port its value, with one for each large range."""
-    found = runs(values, lambda number: (values[number], number))
-    return {port_label(format_range(run[0], len(run)), option): values[run[0]] for run in found}
+    found: dict[str, str] = {}
+    # Consecutive ports have the same difference between their number and their position.
+    ports = enumerate(sorted(values))
+    for (_, value), group in groupby(ports, lambda it: (it[1] - it[0], values[it[1]])):
+        run = [str(number) for _, number in group]
+        names = run if len(run) < _RANGE_PORTS_MIN else [f"{run[0]}-{run[-1]}"]
+        found |= {port_label(name, option): value for name in names}
+    return found
 
 
 def split_short_port(text: str) -> tuple[str, str, str, str]:
