@@ -31,8 +31,8 @@ def main() -> None:
         hivewire = f"{HIVEWIRE} -H unix://{ours[0].socket}"
         _shell(f"{hivewire} swarm init --no-encrypt --advertise-addr {ours[0].address}")
         _shell(f"{swarm[0]} swarm init --advertise-addr {theirs[0].address}")
-        _write_logs(*own, ours[0].address, "alpine")
-        _write_logs(*swarm, theirs[0].address, "busybox /busybox")
+        _write_logs(own[0], own[1], ours[0].address, "alpine")
+        _write_logs(swarm[0], swarm[1], theirs[0].address, "busybox /busybox")
 
         def compare(metric: str, client: str, arguments: str, lines: int) -> None:
             script = f"service logs {arguments} | wc -l | grep -x {lines}"
