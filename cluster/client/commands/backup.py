@@ -98,8 +98,8 @@ def restore(*, file: str, key_file: str | None, advertise_addr: str) -> None:
     if client().get(f"/nodes/{node_id.text('')}").text("Spec.Availability") == "pause":
         echo(
             "WARNING: this node is paused. A backup contains no volume data: restore the node's "
-            "volumes (`hivewire volume ls`) with `hivewire stack restore` or "
-            "`hivewire volume restore`, and only then run "
+            "volumes (`hivewire volume ls`) with `hivewire stack restore STACK <FILE` or "
+            "`hivewire volume restore VOLUME --node NODE <FILE`, and only then run "
             "`hivewire node update --availability active self`.",
             err=True,
         )
