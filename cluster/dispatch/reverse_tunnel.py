@@ -117,8 +117,12 @@ class NodeConnector:
             self._group = group
             await asyncio.get_running_loop().create_future()
 
-    async def connect(self, node: NodeId) -> socket.socket:
+    async def connect(self, node: NodeId, name: str) -> socket.socket:
         """Return a socket connected to the node's API. The caller must close it.
+
+        Args:
+            node: The node's ID.
+            name: Its name, for the error.
 
         Raises:
             FailedPreconditionError: If the tunnel limit is reached.
@@ -134,7 +138,7 @@ class NodeConnector:
                     return await self._through(manager, node)
             await asyncio.sleep(SEARCH_AGAIN_S)
         raise UnavailableError(
-            f"no manager can reach node {node}: check its state with `hivewire node ls`, and run "
+            f"no manager can reach node {name}: check its state with `hivewire node ls`, and run "
             "`sudo hivewire doctor` on that host"
         )
 

@@ -34,7 +34,7 @@ from cluster.model.cluster import Cluster
 from cluster.model.errors import UnavailableError
 from cluster.model.faults import FaultBoard
 from cluster.model.ids import NodeId
-from cluster.model.node import Condition, describe_conditions
+from cluster.model.node import Condition, describe_conditions, node_name
 from cluster.model.problems import Problem
 from cluster.model.protocol_level import check_features
 from cluster.model.task import replica_name
@@ -180,7 +180,9 @@ class Node:
         Raises:
             UnavailableError: If this node is not a manager or the other node is unreachable.
         """
-        return await self._require_manager().nodes.connect(node)
+        known = self.snapshot().nodes.get(node)
+        name = node if known is None else node_name(known)
+        return await self._require_manager().nodes.connect(node, name)
 
     def agent(self) -> Agent | None:
         """Return the agent, or None unless it is running and has the cluster information."""

@@ -265,7 +265,8 @@ class NodeApi:
 
     def _disconnected(self) -> UnavailableError:
         return UnavailableError(
-            f"lost the connection to node {self.name}: see that node's daemon log for the cause"
+            f"lost the connection to node {self.name}: its daemon or this manager's has stopped, "
+            "or their link has failed. See both daemons' logs"
         )
 
 
