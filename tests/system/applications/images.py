@@ -109,6 +109,40 @@ chmod 755 /usr/local/bin/entrypoint
 )
 """Needs `POSTGRES_PASSWORD` or `POSTGRES_PASSWORD_FILE`."""
 
+MARIADB = Image(
+    "mariadb",
+    ("mariadb-server",),
+    {
+        "Entrypoint": ["entrypoint"],
+        "Cmd": ["mariadbd"],
+        "Volumes": {"/var/lib/mysql": {}},
+        "ExposedPorts": {"3306/tcp": {}},
+    },
+    r"""
+find /var/lib/mysql -mindepth 1 -delete
+printf '[mariadbd]\nbind-address=*\nskip-name-resolve\n' >/etc/mysql/mariadb.conf.d/99-docker.cnf
+cat >/usr/local/bin/entrypoint <<'END'
+#!/bin/bash -e
+if [ "$1" = mariadbd ] && [ $UID = 0 ]; then
+    install -d -o mysql /run/mysqld
+    find /var/lib/mysql ! -user mysql -exec chown mysql {} +
+    exec setpriv --reuid mysql --regid mysql --clear-groups "$0" "$@"
+fi
+if [ "$1" = mariadbd ] && [ ! -d /var/lib/mysql/mysql ]; then
+    mariadb-install-db --skip-test-db "${@:2}"
+    "$@" --bootstrap <<SQL
+FLUSH PRIVILEGES;
+GRANT ALL ON *.* TO root@'%' IDENTIFIED BY '$MARIADB_ROOT_PASSWORD';
+CREATE DATABASE $MARIADB_DATABASE;
+SQL
+fi
+exec "$@"
+END
+chmod 755 /usr/local/bin/entrypoint
+""",
+)
+"""Needs `MARIADB_ROOT_PASSWORD` and `MARIADB_DATABASE`."""
+
 RABBITMQ = Image(
     "rabbitmq",
     ("rabbitmq-server",),

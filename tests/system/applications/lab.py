@@ -48,6 +48,8 @@ from tests.support.prerequisites import (
     IMAGES,
     KERNEL_NETWORKING,
     LOOP_DEVICES,
+    USER_NAMESPACES,
+    program,
     require,
 )
 from tests.system.applications.images import Image
@@ -67,6 +69,12 @@ _STACK_DUMP_S = 2.0
 _LOG_CHARACTERS = 20_000
 _EXT4_IOC_SHUTDOWN = 0x8004587D
 _EXT4_GOING_FLAGS_NOLOGFLUSH = 2
+_AS_USER = """
+hold='sleep infinity >/dev/null 2>&1 & echo $!'
+[ -e /run/user.pid ] || unshare --map-user=1000 --map-group=1000 sh -c "$hold" >/run/user.pid
+exec nsenter --target="$(cat /run/user.pid)" --user --preserve-credentials "$@"
+"""
+"""Keeps one user namespace per boot: from another, a daemon could not reach its earlier tasks."""
 
 
 class Node(Host):
@@ -124,6 +132,12 @@ class Node(Host):
         return subprocess.Popen(
             [*self._nsenter(), *command], stdin=pipe, stdout=pipe, stderr=discard, text=True
         )
+
+    def make_rootless(self) -> None:
+        """Run the next daemons as an unprivileged user."""
+        require(USER_NAMESPACES, program("pasta"))
+        self.daemon_wrapper = ("sh", "-ec", _AS_USER, "sh")
+        self.daemon_options = ("--run-root=/run/hivewire",)
 
     def read_log(self) -> str:
         return self.log.read_text()
@@ -401,6 +415,7 @@ def running_lab(
     workers: int = 2,
     disk_bytes: int = DISK_BYTES,
     is_ipv6: bool = False,
+    is_rootless: bool = False,
     daemon_options: Sequence[str] = (),
     gateway_pool: str = "",
     prepare: Callable[[Node], None] = lambda _: None,
@@ -413,6 +428,7 @@ def running_lab(
         workers: Number of nodes named w1, w2, ...
         disk_bytes: Size of each node's sparse disk.
         is_ipv6: Give the nodes only IPv6 addresses, and encrypt the cluster.
+        is_rootless: Run the daemons without privileges, and encrypt the cluster.
         daemon_options: Additional arguments for every daemon.
         gateway_pool: Replaces the default pool of an IPv4 cluster.
         prepare: Called with each node before its first boot.
@@ -426,10 +442,12 @@ def running_lab(
         for node in lab.nodes:
             stack.callback(_print_log, node)
             node.daemon_options = daemon_options
+            if is_rootless:
+                node.make_rootless()
             prepare(node)
             node.power_on()
         first, *others = lab.nodes
-        if is_ipv6:
+        if is_ipv6 or is_rootless:
             first.hivewire(f"swarm init --advertise-addr {first.address}")
         elif gateway_pool:
             first.hivewire(f"swarm init --no-encrypt --gateway-addr-pool {gateway_pool}")

@@ -23,7 +23,7 @@ from cluster.model.syntax.host_port import host_port
 from dataplane.kernel.netns import open_socket_in
 from tests.chaos.traffic_faults import broken_link, broken_tunnel, closable, closed_listener
 from tests.e2e.lab import wait_until
-from tests.support.prerequisites import HAPROXY, TUN, USER_NAMESPACES, program, require, requires
+from tests.support.prerequisites import HAPROXY, TUN, requires
 from tests.support.recovery import assert_recovered
 from tests.system.applications.http_servers import PYTHON
 from tests.system.applications.lab import Lab, powered_off_lab
@@ -122,9 +122,7 @@ def cluster(request: pytest.FixtureRequest) -> Generator[Cluster]:
     with powered_off_lab(managers=1, workers=3, is_ipv6=kind == "ipv6-hosts") as lab:
         for node in lab.nodes:
             if kind == "rootless":
-                require(USER_NAMESPACES, program("pasta"))
-                node.daemon_wrapper = ("unshare", "--map-user=1000", "--map-group=1000")
-                node.daemon_options = ("--run-root=/run/hivewire",)
+                node.make_rootless()
             node.power_on()
             node.run("echo 80 >/proc/sys/net/ipv4/ip_unprivileged_port_start")
         m1, *workers = lab.nodes

@@ -12,6 +12,7 @@ from tests.support.prerequisites import program, require
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import findings, remedied, wait_for_remedy
 from tests.support.walkthrough import CHECKOUT, Walkthrough, walkthrough
+from tests.system.applications.archives import export_stack, restore_stack
 from tests.system.applications.lab import Node, require_lab, running_lab
 from tests.system.patroni.database import POLL_S, Database
 from tests.system.patroni.images import DEBIAN_13
@@ -59,6 +60,33 @@ def test_tutorial_loses_no_acknowledged_row(database: Database, reader: Walkthro
     _replace(database, reader, lost)
     assert_recovered(database.lab)
     reader.run("stack rm")
+
+
+def test_export_causes_no_failover_and_its_restore_serves_the_rows(
+    database: Database, reader: Walkthrough, tmp_path: Path
+) -> None:
+    _deploy(database, reader)
+    reader.remaining.clear()
+    manager, writers, archive = database.manager, database.writers.values(), tmp_path / "pg.tar"
+
+    def observed() -> tuple[object, ...]:
+        select = "sql -c 'SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)'"
+        timeline = database.query("pg_writer", select)
+        tasks = manager.hivewire("stack ps --quiet pg")
+        return database.primary(), timeline, tasks, [it.errors.copy() for it in writers]
+
+    before = observed()
+    exported = [it.acknowledged.copy() for it in writers]
+    with database.event("Export"):
+        export_stack(manager, "pg", archive)
+    assert observed() == before
+
+    database.query("pg_writer", "sql -c 'TRUNCATE rows'")
+    restore_stack(manager, "pg", archive)
+    database.primary()
+    database.wait_for_writes()
+    stored = database.query("pg_writer", "sql -c 'SELECT id FROM rows'").split()
+    assert set().union(*exported) <= set(stored)
 
 
 def _deploy(database: Database, reader: Walkthrough) -> None:
