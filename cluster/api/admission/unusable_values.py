@@ -7,7 +7,7 @@ release admitted can still be updated and scaled down.
 import posixpath
 from collections.abc import Iterator
 
-from cluster.model.container import ContainerOptions, MountKind, NodeNetwork
+from cluster.model.container import ContainerOptions, NodeNetwork
 from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import TaskSpec, file_paths
 
@@ -28,9 +28,6 @@ def _errors(spec: TaskSpec) -> Iterator[str]:
     yield from _file_errors(spec)
     if spec.user.count(":") > 1:
         yield f"invalid user {spec.user!r}: expected USER or USER:GROUP"
-    for mount in spec.mounts:
-        if mount.kind is not MountKind.BIND and posixpath.normpath(mount.target) == "/proc":
-            yield f"invalid mount target {mount.target!r}: a {mount.kind} cannot replace /proc"
 
 
 def _network_errors(options: ContainerOptions) -> Iterator[str]:

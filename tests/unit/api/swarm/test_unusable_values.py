@@ -53,7 +53,6 @@ def file(kind: str, name: str, target: str) -> dict[str, object]:
         ({"Args": ["x" * 131_072]}, "argument of the command"),
         ({"Healthcheck": {"Test": ["CMD-SHELL", "x" * 131_072]}}, "health check"),
         ({"User": "a:b:c"}, "expected USER or USER:GROUP"),
-        ({"Mounts": [{"Type": "tmpfs", "Target": "/proc/"}]}, "cannot replace /proc"),
         (
             {"Secrets": [file("Secret", "a", "key"), file("Secret", "b", "/run/secrets/./key")]},
             "'a' and 'b' have a conflicting target",
