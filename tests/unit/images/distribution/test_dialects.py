@@ -1,8 +1,9 @@
 """Registries that answer differently from Docker Hub. Each test names one that does."""
 
 import asyncio
+import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -198,6 +199,39 @@ async def test_push_passes_a_proxy_that_answers_once_per_connection(
 
     await push(behind_proxy(await serve(handle), tmp_path, monkeypatch), tmp_path)
     assert stored[-1] == IMAGE.manifests[0].content
+
+
+async def test_missing_client_certificate_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Any registry with TLS 1.3, in which the client's handshake succeeds."""
+    pem = tmp_path / "server.pem"
+    openssl = await asyncio.create_subprocess_exec(
+        "openssl", "req", "-x509", "-nodes", "-newkey", "ed25519", "-subj", "/CN=test",
+        "-addext", "subjectAltName=DNS:registry.test", "-out", pem, "-keyout", pem,
+    )  # fmt: skip
+    assert await openssl.wait() == 0
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=pem)
+    context.load_cert_chain(pem)
+    context.verify_mode = ssl.CERT_REQUIRED
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Be the proxy and the server. With `start_tls`, asyncio would not send the alert."""
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = context.wrap_bio(incoming, outgoing, server_side=True)
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        with closing(writer), suppress(ConnectionError):
+            while incoming.write(await reader.read(4096)):
+                with suppress(ssl.SSLError):
+                    tls.do_handshake()
+                writer.write(outgoing.read())
+
+    async with await asyncio.start_server(refuse, "127.0.0.1") as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        monkeypatch.setenv("SSL_CERT_FILE", str(pem))
+        with pytest.raises(ImageError, match=r"client certificate.*certs\.d"):
+            await Registry().digest(Reference("registry.test", "app", "1"))
 
 
 def behind_proxy(proxy: Reference, directory: Path, monkeypatch: pytest.MonkeyPatch) -> Reference:
