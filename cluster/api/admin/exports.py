@@ -310,10 +310,10 @@ class _Session:
             pause = await self.export(limit_s, stacks).capture_moment()
         except PauseExpiredError as error:
             lines = [
-                f"A pause reads all of {it.source} ({human_size(it.size_bytes)}), because it is "
-                "not on ext4, XFS or Btrfs."
-                for it in self._ordered
-                if it.reads_all_files
+                f"A pause reads all of {copy.source} ({human_size(copy.size_bytes)}), because it "
+                "is not on ext4, XFS or Btrfs."
+                for copy in self._ordered
+                if copy.reads_all_files
             ]
             remedy = (
                 f"Raise --max-pause, up to {PAUSE_S_MAX:g}s, stop the services that write to this "

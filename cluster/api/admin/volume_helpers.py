@@ -1,6 +1,7 @@
 """Finds a node's volumes, and runs the confined helpers that read and unpack them."""
 
 import asyncio
+import re
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
@@ -37,6 +38,7 @@ RELEASE_ATTEMPTS_MAX, RELEASE_RETRY_S = 200, 0.05
 The node may still be cleaning up a task that the managers have already deleted.
 """
 
+_ERROR_TYPE = re.compile(r"\A\w+Error: (\[Errno \d+\] )?")
 _HELPERS = PerServer(lambda: asyncio.Semaphore(HELPERS_MAX))
 
 
@@ -145,6 +147,6 @@ async def helper_result(process: Process) -> bytes:
     """Wait for a helper and return its output, or raise ConflictError with its message."""
     output, errors = await read_output(process, RESULT_BYTES_MAX)
     if process.returncode:
-        cause = errors.decode(errors="replace").strip().removeprefix("ValueError: ")
+        cause = _ERROR_TYPE.sub("", errors.decode(errors="replace").strip())
         raise ConflictError(cause or "the helper process was killed")
     return output

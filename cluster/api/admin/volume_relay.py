@@ -158,7 +158,7 @@ async def open_relay(source: NodeApi, target: NodeApi, move: VolumeMove) -> Asyn
         await enter(target.request("POST", f"{staging}?size={sum(it.size_bytes for it in copies)}"))
         group = await enter(asyncio.TaskGroup())
         uploads = {
-            it: _Upload(target, f"{staging}/{it.source}/archive?size={it.size_bytes}", group)
-            for it in copies
+            copy: _Upload(target, f"{staging}/{copy.source}/archive?size={copy.size_bytes}", group)
+            for copy in copies
         }
         yield Relay(uploads, open_staged)

@@ -216,7 +216,7 @@ async def test_volume_with_a_file_that_cannot_be_copied_is_named(shell, tmp_path
         refusal = (await export(shell, code=1)).stderr
     finally:
         syscalls.unmount(str(disk), syscalls.MNT_DETACH)
-    assert "failed to copy shop_db: " in refusal
+    assert "failed to copy shop_db: a volume that contains a mount point" in refusal
     assert "--exclude" in refusal
 
 
@@ -281,3 +281,12 @@ async def test_export_fails_unless_its_last_bytes_are_stored(shell, tmp_path, fa
         )
     assert done.returncode
     assert b"The file is unusable" in done.stderr
+
+
+async def test_name_with_a_node_placeholder_keeps_its_template(shell, target):
+    template = "logs-{{.Node.ID}}"
+    await create(shell, f"src={template},dst=/logs")
+    await target.create(f"logs-{WORKER.id}", {}, {})
+    await bind(shell, template, WORKER.id)
+    (volume,) = manifest_of(await export(shell)).volumes
+    assert (volume.name, volume.template) == (f"logs-{WORKER.id}", template)
