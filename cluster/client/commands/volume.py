@@ -157,9 +157,9 @@ def _remote_volumes(daemon: Client, node: JsonObject, filters: tuple[str, ...]) 
 def move(*, name: str, node: str, source: str) -> None:
     """Move a volume, and the tasks that use it, to another node.
 
-    The tasks are stopped while the data is copied. Any other volumes that they use move too. The
-    original data stays on the source node. If the copy is interrupted, the tasks start again on the
-    source node.
+    The tasks are stopped only for the last changes. Any other volumes that they use move too. The
+    original data stays on the source node. If the copy is interrupted, the tasks run on the source
+    node.
     """
     daemon = client()
     query = {"volume": name, "to": node, "from": source or _only_holder(daemon, name)}
