@@ -6,10 +6,10 @@ addresses and counters are not simulated: they accept every plan and do nothing.
 # ruff: noqa: ARG002  (the arguments belong to the interfaces)
 
 import asyncio
-import logging
 import socket
 import time
 from collections.abc import (
+    AsyncGenerator,
     AsyncIterator,
     Callable,
     Collection,
@@ -18,6 +18,7 @@ from collections.abc import (
     Sequence,
 )
 from collections.abc import Set as AbstractSet
+from contextlib import asynccontextmanager
 from ipaddress import IPv4Network
 from pathlib import Path
 from random import Random
@@ -39,7 +40,15 @@ from cluster.node.member.addresses import Interfaces
 from cluster.node.member.host_system import DataPlane
 from cluster.node.member.https_proxy import HttpsProxy
 from cluster.node.storage.state_file import Host, MembershipRecord
-from cluster.runtime.base import Exec, ExecSpec, RunSpec, Runtime, TaskRuntimeError, ignore
+from cluster.runtime.base import (
+    Exec,
+    ExecSpec,
+    PauseError,
+    RunSpec,
+    Runtime,
+    TaskRuntimeError,
+    ignore,
+)
 from cluster.runtime.eviction import sample_disk
 from cluster.runtime.start_errors import error_reason
 from cluster.volumes.mounts import ImageFiles, MountRequest, TaskMounts
@@ -64,6 +73,7 @@ IMAGE_WITH_VOLUME = "with-volume"
 MISSING_IMAGES = ("missing/", f"{LOOPBACK}:")
 APPLY_S, PREPARE_S, STOP_S = (0.002, 0.05), (0.01, 0.3), (0.01, 1.0)
 """Ranges of the time that it takes to apply a plan, to prepare a task, and for a task to exit."""
+FREEZE_S = (0.001, 0.1)
 
 
 class SimulatedDriver(RoutingDriver):
@@ -139,6 +149,10 @@ class SimulatedRuntime(MemoryRuntime):
     def is_listening(self, task_id: str) -> bool:
         return bool(self.pid(task_id)) and self._tasks[task_id].is_server
 
+    def is_frozen(self, task_id: str) -> bool:
+        """Like the shim, thaw a task at the limit of its pause, even if the daemon hangs."""
+        return self._machine.world.loop.now < self.thaws_at.get(task_id, 0)
+
     def send_signal(self, task_id: str, signal: str) -> None:
         """SIGUSR1 closes a server's port, and SIGUSR2 opens it, as in `traffic_faults.closable`."""
         if signal.endswith(("USR1", "USR2")):
@@ -166,13 +180,24 @@ class SimulatedRuntime(MemoryRuntime):
         pid = await super().start(run_spec, sandbox)
         self._started[run_spec.task_id] = run_spec
         if is_new and self._machine.is_on:
-            world = self._machine.world
-            world.timeline.note(
-                f"process started: {run_spec.name}", self._machine.name, logging.INFO
-            )
-            for observer in world.start_observers:
+            for observer in self._machine.world.start_observers:
                 observer(self._machine, run_spec)
+            self._machine.note_step(f"process started: {run_spec.name}")
         return pid
+
+    @asynccontextmanager
+    async def paused(self, task_ids: Sequence[str], limit_s: float) -> AsyncGenerator[None]:
+        if not task_ids:
+            yield
+            return
+        await asyncio.sleep(self._machine.rng.uniform(*FREEZE_S))
+        for task_id in task_ids:
+            if not self.pid(task_id):
+                raise PauseError(task_id, "exited during the pause")
+        async with super().paused(task_ids, limit_s):
+            self._machine.note_step("writers frozen")
+            yield
+        self._machine.note_step("writers thawed")
 
     async def execute(self, run_spec: RunSpec, spec: ExecSpec) -> Exec:
         if spec.command[-1] == READY_COMMAND:
@@ -188,10 +213,15 @@ class SimulatedRuntime(MemoryRuntime):
         grace_s: float,
         awaits_disks: Callable[[], bool] | None = None,
     ) -> None:
-        if self.pid(task_id):
+        if self.is_frozen(task_id):
+            self.thaws_at[task_id] = self._machine.world.loop.now
+        running = self._started.get(task_id) if self.pid(task_id) else None
+        if running:
             stop_s = min(grace_s, self._machine.rng.uniform(*STOP_S))
             await asyncio.sleep(grace_s if self.ignores_stop_signals else stop_s)
         await super().stop(task_id, signal=signal, grace_s=grace_s, awaits_disks=awaits_disks)
+        if running:
+            self._machine.note_step(f"process stopped: {running.name}")
 
     async def find_data(self, run_spec: RunSpec) -> TaskData:
         assert self.mounts is not None

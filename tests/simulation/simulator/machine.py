@@ -43,6 +43,7 @@ class Daemon(Process):
         super().__init__(machine.world.loop, machine.name)
         self.node: Node | None = None
         """For invariants, which only read it."""
+        self._runtime = machine.runtime
         self._stop = asyncio.Event()
         self.context.run(INTERFACE.set, machine.interface)
         self.context.run(DISK.set, machine.disk)
@@ -52,6 +53,11 @@ class Daemon(Process):
     def terminate(self) -> None:
         """Send SIGTERM."""
         self._stop.set()
+
+    def kill(self) -> None:
+        if self.is_alive:
+            self._runtime.thaws_at.clear()  # the shims lose their connections
+        super().kill()
 
     async def _run(self, machine: Machine) -> None:
         config = machine.config
@@ -148,6 +154,12 @@ class Machine:
 
     def now(self) -> float:
         return EPOCH + self.world.loop.now + self.clock_offset_s
+
+    def note_step(self, text: str) -> None:
+        """Record an event of a task or a helper, at which an observer may inject a fault."""
+        self.world.note(text, self.name, logging.INFO)
+        for observer in tuple(self.world.step_observers):
+            observer(f"{self}: {text}")
 
     def power_on(self) -> None:
         """Boot, and start the daemon."""

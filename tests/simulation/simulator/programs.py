@@ -12,6 +12,7 @@ import io
 import json
 import os
 import stat
+from collections.abc import Callable
 from pathlib import Path
 
 from cluster.formats.volumes.record import Action, Record
@@ -27,24 +28,27 @@ from tests.simulation.simulator.system.disk import BLOCK_BYTES, DISK
 RUN_S = 0.2
 COMMAND_S = 0.02
 
+type NoteStep = Callable[[str], None]
 
-async def start_program(*command: str, **_: object) -> _Helper:
+
+async def start_program(note_step: NoteStep, *command: str, **_: object) -> _Helper:
     """See `asyncio.create_subprocess_exec`."""
     for module, kind in (("archive", _Unpacker), ("snapshot", _Snapshot)):
         if any(f"cluster.volumes.{module} " in it for it in command):
-            return kind(Path(command[command.index("-c") + 3]))
+            return kind(Path(command[command.index("-c") + 3]), note_step)
     raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), command[0])
 
 
 class _Helper:
     """An `asyncio.subprocess.Process`."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, note_step: NoteStep) -> None:
         self.stdin = self
         self.stdout = asyncio.StreamReader()
         self.stderr = asyncio.StreamReader()
         self.returncode: int | None = None
         self._directory = directory
+        self._note_step = note_step
         self._exited = asyncio.Event()
 
     async def drain(self) -> None:
@@ -103,13 +107,14 @@ class _Unpacker(_Helper):
         disk.sync_all()
         self.stdout.feed_data(json.dumps({"labels": reader.labels, "is_file": False}).encode())
         self._exit(0)
+        self._note_step("archive unpacked")
 
 
 class _Snapshot(_Helper):
     """Answers one line after another."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, note_step: NoteStep) -> None:
+        super().__init__(directory, note_step)
         self._writer: ArchiveWriter | None = None
         self._encoder = ChangeEncoder()
         self._known: dict[str, bytes] | None = None
@@ -119,8 +124,10 @@ class _Snapshot(_Helper):
         self._schedule(COMMAND_S, self._reply, line.decode().strip())
 
     def _reply(self, line: str) -> None:
+        command = "open" if self._writer is None else line
         answer = self._answer(line)
         self.stdout.feed_data(FRAME.pack(len(answer)) + answer + (FRAME.pack(0) if answer else b""))
+        self._note_step(f"snapshot command done: {command}")
 
     def _answer(self, line: str) -> bytes:
         if self._writer is None:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import Random
 
@@ -18,7 +19,7 @@ from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.names import Names
 from tests.simulation.simulator.programs import start_program
 from tests.simulation.simulator.system.interpose import interpose
-from tests.simulation.simulator.system.loop import Loop
+from tests.simulation.simulator.system.loop import PROCESS, Loop
 from tests.simulation.simulator.system.nat import Nat
 from tests.simulation.simulator.system.network import Network
 from tests.simulation.simulator.timeline import Timeline
@@ -40,8 +41,10 @@ class World:
         self.network = Network(self.loop, Random(f"{seed} network"), self.timeline.record_packet)
         self.start_observers: list[Callable[[Machine, RunSpec], None]] = []
         """Called whenever a task's process has started."""
+        self.step_observers: list[Callable[[str], None]] = []
+        """Called by `Machine.note_step`."""
         self._addresses = iter(LAN.hosts())
-        interpose(self.loop, seed, start_program)
+        interpose(self.loop, seed, partial(start_program, self._note_step))
         logging.basicConfig(
             level=logging.INFO, format="%(message)s", handlers=[self.timeline], force=True
         )
@@ -165,6 +168,11 @@ class World:
     def fail(self, reason: str) -> None:
         """End the simulation from a callback, where the daemon might catch an exception."""
         self.loop.failure = self.loop.failure or AssertionError(reason)
+
+    def _note_step(self, text: str) -> None:
+        process = PROCESS.get()
+        assert process is not None
+        self.machines[process.name].note_step(text)
 
     def _do_housekeeping(self) -> None:
         gc.collect()

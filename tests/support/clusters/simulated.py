@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import aiohttp
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from cluster.cli.root import main
 from cluster.client.errors import CliError
@@ -57,16 +57,20 @@ class SimulatedNode(Host):
         return self.hivewire(arguments, stdin=stdin, status=status)
 
     def hivewire(self, arguments: str, *, stdin: str = "", status: int = 0) -> str:
+        result = self.invoke(arguments, stdin.encode())
+        assert result.exit_code == status, result.output
+        return (result.stdout + result.stderr).strip()
+
+    def invoke(self, arguments: str, stdin: bytes = b"") -> Result:
+        """Run the client with binary input and output, whatever its exit status."""
         for command, option in _WITHOUT_REGISTRY.items():
             arguments = arguments.replace(command, f"{command} {option}")
         self._world.note(f"{self.name}$ hivewire {arguments}")
-        (path := self._world.root / "stdin").write_text(stdin)
+        (path := self._world.root / "stdin").write_bytes(stdin)
         with path.open() as file:
             os.dup2(file.fileno(), 0)  # `stack deploy` opens /dev/stdin
         runner = CliRunner(env={"HOME": str(self._world.root), "HIVEWIRE_HOST": self.api.address})
-        result = runner.invoke(main, arguments, stdin, catch_exceptions=False)
-        assert result.exit_code == status, result.output
-        return (result.stdout + result.stderr).strip()
+        return runner.invoke(main, arguments, stdin, catch_exceptions=False)
 
     def follow(self, arguments: str, on_line: Callable[[str], object]) -> tuple[int, str]:
         class Output(io.StringIO):
