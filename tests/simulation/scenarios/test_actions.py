@@ -23,6 +23,7 @@ from tests.simulation.simulator.random_faults.workloads import (
     races,
     readiness,
     services,
+    stacks,
     stateful,
     updates,
     uploads,
@@ -79,6 +80,12 @@ def test_short_lived_services_and_containers_have_their_outcomes(world: World) -
         keys.change_autolock,
     )
     world.run(*(action(operator) for action in actions))
+
+
+@simulated
+def test_stacks_are_exported_and_restored_while_their_volumes_move(world: World) -> None:
+    operator = Operator(world, world.form_cluster(1, 2))
+    world.run(*(stacks.export_and_restore_stack(operator) for _ in range(4)))
 
 
 @simulated
