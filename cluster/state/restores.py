@@ -29,6 +29,8 @@ from cluster.model.volume import (
 from cluster.state.changes import AdvanceRestore, BeginRestore, RestoreStep
 from cluster.state.snapshot import Snapshot
 
+FINISHED_MAX = 64
+"""The number of finished restores that stay recorded, because their clients poll for the result."""
 _PHASES = {
     RestoreStep.RENEW: (RestorePhase.STAGING,),
     RestoreStep.ABORT: (RestorePhase.STAGING,),
@@ -101,12 +103,14 @@ def apply_restore(snapshot: Snapshot, change: BeginRestore | AdvanceRestore) -> 
 
 def _begin(snapshot: Snapshot, restore: Restore) -> Snapshot:
     """Add a restore. It ends an upload for the same stack, whose client may be gone."""
+    finished = [key for key, it in snapshot.restores.items() if it.is_over and not it.pending]
+    finished.sort(key=lambda it: (snapshot.restores[it].updated_at, it))
     table = {
         key: _entered(other, RestorePhase.ABORTED)
         if (other.stack, other.phase) == (restore.stack, RestorePhase.STAGING)
         else other
         for key, other in snapshot.restores.items()
-        if other.pending or not other.is_over
+        if key not in finished[:-FINISHED_MAX]
     }
     return replace(snapshot, restores={**table, restore.id: restore})
 
@@ -135,7 +139,7 @@ def _advanced(restore: Restore, change: AdvanceRestore) -> Restore:  # noqa: PLR
             count = max(change.number, restore.started_stages)
             return replace(restore, started_stages=count, updated_at=change.timestamp)
         case RestoreStep.CLEAN:
-            # The rest of the record stays until the next restore, for a client that waits for it.
+            # The rest of the record stays, for a client that waits for it.
             return replace(restore, pending=pending, copies=restore.copies if pending else ())
         case _:
             assert_never(change.step)

@@ -162,7 +162,7 @@ async def inspect(backend: StoreAndRemote, request: web.Request) -> web.Response
     """Respond with a restore's `Phase`, its `Status` for display, and its last `Error`.
 
     Raises:
-        NotFoundError: If it has ended, and another restore has begun since.
+        NotFoundError: If it has ended, and many other restores have ended since.
     """
     snapshot = await fresh_snapshot(backend)
     restore = snapshot.restores.get(request.match_info["id"])

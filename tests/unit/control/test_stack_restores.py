@@ -16,6 +16,7 @@ from cluster.model.stack.image_volumes import generated_name
 from cluster.model.stack.names import relative_volume_name
 from cluster.state.changes import AdvanceRestore, RestoreStep
 from cluster.state.codec import decode_snapshot, encode_snapshot
+from cluster.state.restores import FINISHED_MAX
 from tests.unit.control.placements import run, run_container
 from tests.unit.control.restore_world import (
     DATA,
@@ -113,6 +114,18 @@ def test_only_a_complete_restore_takes_over_from_a_half_installed_one(shop):
     assert shop.snapshot.stale_copies == {"shop_data": {"a": "c"}}
     run(shop, "node a")
     assert [(it.restore.id, it.step) for it in node_work(shop.snapshot)] == [("r", "clean")]
+
+
+def test_result_outlasts_a_limited_number_of_later_restores(shop):
+    commit(shop)
+    finish(shop)
+    for number in range(FINISHED_MAX + 1):
+        assert shop.snapshot.restores["r"].phase == "done"
+        run(shop, f"at {shop.now + 1}")
+        begin(shop, stack="staging", key=str(number))
+        shop.apply([AdvanceRestore(str(number), RestoreStep.ABORT)])
+        work(shop)
+    assert "r" not in shop.snapshot.restores
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
