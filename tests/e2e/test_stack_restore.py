@@ -33,6 +33,10 @@ volumes: {data: {}, files: {}}
 
 
 class Shop(Site):
+    def start(self, stack):
+        """Deploy a stack without watching its tasks, for which the tests wait anyway."""
+        self.run(f"stack deploy --detach -c {self.file} {stack}")
+
     def write(self, value):
         for node, volume in (("w1", "shop_data"), ("m1", "shop_files")):
             wait_until("the task has started", (self.data(node, volume) / "starts").exists)
@@ -53,7 +57,7 @@ class Shop(Site):
 def site(layout, tmp_path_factory):
     made = Shop(layout, tmp_path_factory.mktemp("site"), COMPOSE)
     made.run("node update --label-add db=yes w1")
-    made.deploy("shop")
+    made.start("shop")
     made.write("exported")
     made.archive = made.pipe("stack export shop")
     made.write("later")
@@ -89,7 +93,7 @@ def test_running_stack_returns_to_the_export_and_keeps_its_data(site):
 def test_other_name_is_restored_before_its_first_deployment(site):
     tasks = site.run("stack ps -q shop")
     site.pipe("stack restore -f staging", site.archive)
-    site.deploy("staging")
+    site.start("staging")
     site.assert_started_with_export("staging", "w1")
     site.run("stack rm --volumes --force staging")
     assert not site.data("w1", "staging_data").exists()
@@ -111,5 +115,5 @@ def test_cluster_without_the_stack_deploys_it_with_the_data(site):
     site.run("stack rm --volumes --force shop", code=None)
     assert not site.data("m1", "shop_data").exists()
     assert b"Deploy it now" in site.pipe("stack restore -f shop", site.archive)
-    site.deploy("shop")
+    site.start("shop")
     site.assert_started_with_export("shop", "m1")
