@@ -29,6 +29,7 @@ from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.tar_format import MANIFEST_BYTES_MAX, ArchiveReader
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
+from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.restore import kept_name
 from cluster.model.volume import VolumeMove
 from cluster.state.changes import MoveStep
@@ -56,7 +57,8 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     """
     name, origin = request.query.get("volume", ""), request.query.get("from", "")
     check_name(name)
-    target = NodeApi(backend, find_node(await fresh_snapshot(backend), request.query.get("to", "")))
+    node = find_node(await fresh_snapshot(backend), request.query.get("to", ""))
+    target = NodeApi(backend, node)
     move = VolumeMove(
         new_id(backend.rng), (name,), target.id, target.id, target.name, is_restore=True
     )
@@ -99,6 +101,8 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
         is_kept = await while_connected(request, transfer(lease, replaced))
     except ClusterError as error:
         logger.warning("volume restore failed: volume=%s error=%s", name, error)
+        if node.description.protocol_level == PREVIOUS_LEVEL:  # COMPAT(0.6): it rejects format 2
+            outcome += f". Node {target.name} runs an older release, and cannot read newer exports"
         raise ConflictError(f"failed to restore volume {name}: {error}\n{outcome}.") from error
     logger.info("volume restored: volume=%s node=%s", name, target.id)
     current = hostnames_of_copy(backend.snapshot(), name, target.id)
