@@ -29,6 +29,7 @@ from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.tar_format import MANIFEST_BYTES_MAX, ArchiveReader
 from cluster.model.errors import ClusterError, ConflictError
 from cluster.model.ids import new_id
+from cluster.model.node import Node, node_name
 from cluster.model.protocol_level import PREVIOUS_LEVEL
 from cluster.model.restore import kept_name
 from cluster.model.volume import VolumeMove
@@ -101,9 +102,8 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
         is_kept = await while_connected(request, transfer(lease, replaced))
     except ClusterError as error:
         logger.warning("volume restore failed: volume=%s error=%s", name, error)
-        if node.description.protocol_level == PREVIOUS_LEVEL:  # COMPAT(0.6): it rejects format 2
-            outcome += f". Node {target.name} runs an older release, and cannot read newer exports"
-        raise ConflictError(f"failed to restore volume {name}: {error}\n{outcome}.") from error
+        text = f"failed to restore volume {name}: {error}\n{outcome}.{_release_hint(node)}"
+        raise ConflictError(text) from error
     logger.info("volume restored: volume=%s node=%s", name, target.id)
     current = hostnames_of_copy(backend.snapshot(), name, target.id)
     return json_response(
@@ -159,6 +159,13 @@ def _hostname_notes(
                 f"No replica has the hostname under which {owner} wrote this data. If the program "
                 f"depends on it, as RabbitMQ does, set `hostname: {hostname}`."
             )
+
+
+# COMPAT(0.6): its nodes call an archive of format 2 incomplete.
+def _release_hint(node: Node) -> str:
+    if node.description.protocol_level != PREVIOUS_LEVEL:
+        return ""
+    return f" Node {node_name(node)} runs an older release, and cannot read newer exports."
 
 
 class _Upload:
