@@ -3,7 +3,7 @@
 import asyncio
 import io
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, redirect_stdout, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 
 from cluster.client.commands.exports import _Events, _write_stack
@@ -59,9 +59,11 @@ async def export_and_restore_stack(operator: Operator) -> None:
 @asynccontextmanager
 async def _running(operator: Operator, data: StackData) -> AsyncGenerator[None]:
     operator.note(f"deploy the stack {data.name}")
+    labels = {"Labels": {STACK_LABEL: data.name}}
     async with AsyncExitStack() as stack:
         for name in (f"{data.name}_{it}" for it in WRITERS):
-            spec = service_spec(name, Mounts=mounts(name)) | {"Labels": {STACK_LABEL: data.name}}
+            own = [it | {"VolumeOptions": labels} for it in mounts(name)]  # not external
+            spec = service_spec(name, Mounts=own) | labels
             await stack.enter_async_context(deployed(operator, spec))
         await operator.observe(f"{data.name} runs", data.is_writing)
         yield
@@ -100,12 +102,11 @@ async def _export(operator: Operator, data: StackData) -> bytes:
 def _as_archive(response: bytes) -> bytes:
     """Do the client's part, which cannot run beside other actions because it blocks."""
     output = io.BytesIO()
-    with redirect_stdout(io.TextIOWrapper(output)):
-        try:
-            _write_stack(iter(_Events(io.BytesIO(response))), StackEncoder())
-        except CliError as error:
-            raise RefusalError(error.message) from error
-        return output.getvalue()
+    try:
+        _write_stack(iter(_Events(io.BytesIO(response))), StackEncoder(), output)
+    except CliError as error:
+        raise RefusalError(error.message) from error
+    return output.getvalue()
 
 
 async def _restore(operator: Operator, data: StackData, archive: bytes) -> bool:
