@@ -1291,8 +1291,10 @@ cluster.model.restore.RestorePhase:
 cluster.model.restore.RestoredCopy:
   bindings: [vartuple(VolumeBinding), false, 0]
   host_path: [str, true, 0]
+  is_mount_point: [bool, true, 0]
   is_nested: [bool, true, 0]
   labels: [dict(str str), true, 0]
+  local_name: [str, true, 0]
   node: [str, false, 0]
   number: [int, false, 0]
   replaces: [vartuple(str), true, 0]
