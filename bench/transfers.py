@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from bench.reporting.output import print_line, ratio
 from bench.support.command_cost import Command, compare_cpu
 from tests.support.clusters.base import HIVEWIRE
-from tests.support.docker_engine import DockerEngine
+from tests.support.docker_engine import RECENT_ROOT, DockerEngine
 from tests.system.applications.lab import Node, running_lab
 
 LARGE_BYTES = 256 << 20
@@ -41,14 +41,14 @@ def main() -> None:
         for name, fill in _CONTENTS.items():
             worker.run(f"cd {paths[name]}; {fill}")
         disk = worker.data_root.parent
-        engine = DockerEngine(worker.run)
+        engine = DockerEngine(worker.run, RECENT_ROOT)
         engine.start(
             f"--storage-driver overlay2 --data-root {disk}/dockerd --bridge none --iptables=false"
         )
         print_line(engine.docker("info --format 'dockerd {{.ServerVersion}}, {{.Driver}}'"))
         engine.serve("files", " ".join(f"-v {path}:/{name}" for name, path in paths.items()))
         hivewire = f"{HIVEWIRE} -H unix://{manager.socket}"
-        docker = f"docker -H unix://{worker.path('/run/docker.sock')}"
+        docker = f"{RECENT_ROOT}/usr/bin/docker -H unix://{worker.path('/run/docker.sock')}"
         for name, path in paths.items():
             export = f"{hivewire} volume export {name} >/dev/null"
             tar = f"tar -c -C {worker.path(path)} . | sha256sum >/dev/null"
