@@ -21,6 +21,7 @@ NAMES = (
     "image_load",
     "image_transfer",
     "transfers",
+    "export_pause",
     "logs",
     "idle",
     "cli",
