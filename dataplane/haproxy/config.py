@@ -36,6 +36,8 @@ OLD_PROCESS_S_MAX = 24 * 3600
 """Time after a reload at which the replaced process closes its remaining connections."""
 RATE_LIMITED_CLIENTS_MAX = 100_000
 """Number of clients that a service's rate limit tracks. The least recent ones are forgotten."""
+HEADERS_MAX = 256
+"""Number of header fields in a request or response."""
 BUSY_REQUESTS = 2000
 """Number of open requests to one service above which `CLIENT_REQUESTS_MAX` applies."""
 CLIENT_REQUESTS_MAX = 200
@@ -171,7 +173,7 @@ global
   log fd@{Descriptor.RECORDS} len {LINE_BYTES_MAX} format raw local0 info info
   tune.bufsize {HEAD_BYTES_MAX + 2 * _REWRITE_BYTES}
   tune.maxrewrite {_REWRITE_BYTES}
-  tune.http.maxhdr 256
+  tune.http.maxhdr {HEADERS_MAX}
   h2-workaround-bogus-websocket-clients
 .if defined({ROOT_VARIABLE})
   chroot {Descriptor.ROOT.path}
