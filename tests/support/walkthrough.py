@@ -35,6 +35,12 @@ class Block:
     shown_output: str = ""
 
 
+def section(page: str, title: str) -> str:
+    """Return the text below a second-level heading of a page, given by its path in the checkout."""
+    _, text = (CHECKOUT / page).read_text().split(f"\n## {title}\n")
+    return text.partition("\n## ")[0]
+
+
 def parse(text: str) -> tuple[list[Block], dict[str, str]]:
     """Return a page's runnable blocks, and the contents of its files by name."""
     blocks, files = list[Block](), dict[str, str]()

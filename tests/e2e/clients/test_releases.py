@@ -12,7 +12,7 @@ from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.support.image_archives import docker_entries, text_layer
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
-from tests.support.walkthrough import CHECKOUT, walkthrough
+from tests.support.walkthrough import section, walkthrough
 
 pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
 STACK = """
@@ -81,7 +81,9 @@ def test_canary_is_promoted_and_rolled_back_as_in_the_guide(docker: Docker, tmp_
     docker("service", "create", *options.split(), "nginx:1")
     wait_until("the replicas run", lambda: tags() == "111")
     env = {"HIVEWIRE_HOST": docker.environment["DOCKER_HOST"]}
-    with walkthrough(CHECKOUT / "docs/guides/canary.md", tmp_path, env) as reader:
+    page = tmp_path / "canary.md"
+    page.write_text(section("docs/guides/releases.md", "Release to one replica first"))
+    with walkthrough(page, tmp_path, env) as reader:
         reader.run("--update-delay 24h")
         wait_until("the canary runs", lambda: tags() == "112")
         reader.run("--update-delay 0s")

@@ -1,4 +1,4 @@
-"""docs/guides/ci.md works as written, from a clone that has neither secrets nor an SSH login."""
+"""The guide's CI job works as written, from a clone that has neither secrets nor an SSH login."""
 
 import re
 from dataclasses import replace
@@ -7,7 +7,7 @@ from pathlib import Path
 from cluster.client.errors import EXIT_UNREACHABLE
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import program, requires
-from tests.support.walkthrough import CHECKOUT, missing_lines, walkthrough
+from tests.support.walkthrough import missing_lines, section, walkthrough
 from tests.system.tutorial.site import HOST, NODE, Site
 
 pytestmark = requires(program("git"), program("curl"))
@@ -42,7 +42,7 @@ def test_job_deploys_reports_a_failure_and_is_revoked(site: Site, tmp_path: Path
     manager.stop_daemon()
     manager.start_daemon("--socket-group=hivewire", "--api-listen=0.0.0.0:2376")
     wait_until("the nodes are ready", lambda: manager.hivewire("node ls").count("Ready") == 2)
-    text = (CHECKOUT / "docs/guides/ci.md").read_text().replace(NODE, manager.address)
+    text = section("docs/guides/releases.md", "Deploy from CI").replace(NODE, manager.address)
     (tmp_path / "ci.md").write_text(text)
     success, failure = re.findall(r"(?s)```text\n(.*?)```", text)
     (project := tmp_path / "project").mkdir()
