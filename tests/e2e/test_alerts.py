@@ -21,7 +21,7 @@ from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import CLUSTER_CONTAINERS, program, requires
 
 pytestmark = requires(CLUSTER_CONTAINERS, program("curl"))
-GUIDE = Path(__file__).parents[2] / "docs/guides/alerts.md"
+GUIDE = Path(__file__).parents[2] / "docs/guides/monitoring.md"
 
 
 @contextmanager

@@ -14,7 +14,8 @@ class Mutation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     Attributes:
         name: The key of its TOML table, which describes the fault.
-        guarantee: Title of the section of `docs/reference/guarantees.md` that the fault breaks.
+        guarantee: Title of the section of `docs/reference/guarantees.md` or
+            `docs/security/defenses.md` that the fault breaks.
         file: Path from the repository's root.
         old: Text that occurs exactly once in the file.
         new: Its replacement.

@@ -49,8 +49,8 @@ REQUIRED_SUITES = {
     "test-rootless": ("cluster/linux", "cluster/local", "cluster/runtime"),
     "test-routine": (
         "docs/guides/backup.md",
-        "docs/guides/slow-requests.md",
         "docs/guides/staging.md",
+        "docs/guides/troubleshooting.md",
     ),
     "test-sites": (
         "cluster/model/nat.py",

@@ -71,9 +71,9 @@ TABLE = {
     "CHANGELOG.md": (_VERSION_TESTS,),
     "docs": _MANUAL_TESTS,
     "docs/tutorial.md": ("tests/e2e/test_manual.py",),
-    "docs/guides/alerts.md": ("tests/e2e/test_alerts.py",),
     "docs/guides/canary.md": ("tests/e2e/clients/test_releases.py",),
     "docs/guides/install.md": (_VERSION_TESTS,),
+    "docs/guides/monitoring.md": ("tests/e2e/test_alerts.py",),
     "docs/reference": (f"{_UNIT}/test_reference.py",),
     "docs/reference/formats.md": (_VERSION_TESTS,),
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
@@ -81,6 +81,7 @@ TABLE = {
         f"{_CLIENT}/commands/test_swarm_encryption.py",
         f"{_UNIT}/test_benchmark_results.py",
     ),
+    "docs/security/defenses.md": (f"{_UNIT}/test_mutations.py",),
     "bench": (f"{_UNIT}/test_benchmark_results.py",),
     "tests/mutations": (
         f"{_UNIT}/test_mutants.py",
@@ -91,7 +92,7 @@ TABLE = {
 """Further tests for a file or directory, as patterns of `tests.runner.files.matches`."""
 _SHARED_DATAPLANE_TESTS = (f"{_UNIT}/dataplane", "tests/netns")
 _CITING_TESTS = (f"{_UNIT}/test_docs.py", f"{_UNIT}/test_mutations.py")
-"""These fail if the manual or a listed mutation names a test that no longer exists."""
+"""These fail if the manual or a listed mutation names a deleted test, or a promise has none."""
 IMPORTERS_MAX = 8
 """A module that more tests of other packages import is their tool, rather than their subject."""
 CONVENTION_TESTS = (

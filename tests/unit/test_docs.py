@@ -1,7 +1,12 @@
-"""The manual cites only tests, paths and Python names that exist, and its prose is wrapped."""
+"""The manual cites only paths and names that exist, is wrapped, and has its promises tested.
+
+A promise is a table row that starts with its ID, in one of `PROMISE_PAGES`. A test or a module
+names the promise that it checks with the marker `promise`, whose argument is a literal ID.
+"""
 
 import ast
 import re
+from collections import Counter
 from functools import cache
 from pathlib import Path
 
@@ -13,7 +18,11 @@ PAGES = sorted(
     for path in (CHECKOUT / "README.md", *CHECKOUT.glob("docs/**/*.md"))
     if "_build" not in path.relative_to(CHECKOUT).parts
 )
+PROMISE_PAGES = (CHECKOUT / "docs/reference/guarantees.md", CHECKOUT / "docs/security/defenses.md")
+CONTRIBUTOR_PAGES = (CHECKOUT / "docs/development", CHECKOUT / "docs/CONTRIBUTING.md")
 
+PROMISE = re.compile(r"^\| `([a-z0-9-]+)` \|", re.MULTILINE)
+PROMISE_MARKER = re.compile(r"\bmark\.promise\(\s*(.*?),?\s*\)", re.DOTALL)
 TEST_NAME = re.compile(r"(?<![\w/.-])test_\w+(?:\.py)?")
 PATH = re.compile(
     r"(?<![\w/.~-])(?:\./)?((?:cluster|gossip|dataplane|tests|bench|deploy|docs|\.ci)/[\w/.*-]*)"
@@ -56,6 +65,26 @@ def private_names() -> set[str]:
 
 def missing_tests(text: str) -> set[str]:
     return set(TEST_NAME.findall(text)) - known_tests() - BAD_NAME_EXAMPLES
+
+
+def cited_tests(text: str) -> set[str]:
+    """Return the test functions and test files that a text names."""
+    files = {path for path in PATH.findall(text) if re.match(r"tests/(.*/)?test_", path)}
+    return set(TEST_NAME.findall(text)) | files
+
+
+def promises() -> list[str]:
+    return [it for page in PROMISE_PAGES for it in PROMISE.findall(page.read_text())]
+
+
+@cache
+def marked_promises() -> dict[str, Path]:
+    """Return the argument of each `promise` marker, and a file that has it."""
+    return {
+        argument.strip('"'): path.relative_to(CHECKOUT)
+        for path in CHECKOUT.glob("tests/**/test_*.py")
+        for argument in PROMISE_MARKER.findall(path.read_text())
+    }
 
 
 def missing_paths(text: str) -> set[str]:
@@ -114,14 +143,33 @@ def missing_private_names(text: str) -> set[str]:
     return set(re.findall(r"`(_[A-Za-z]\w+)`", text)) - private_names()
 
 
-def assert_no_page_has(find) -> None:
-    found = {page.relative_to(CHECKOUT): find(page.read_text()) for page in PAGES}
+def assert_no_page_has(find, pages=PAGES) -> None:
+    found = {page.relative_to(CHECKOUT): find(page.read_text()) for page in pages}
     lines = [f"{page}: {sorted(items)}" for page, items in found.items() if items]
     assert not lines, "\n".join(lines)
 
 
 def test_cited_tests_exist() -> None:
     assert_no_page_has(missing_tests)
+
+
+def test_only_pages_for_contributors_cite_tests() -> None:
+    pages = [page for page in PAGES if not any(map(page.is_relative_to, CONTRIBUTOR_PAGES))]
+    assert_no_page_has(cited_tests, pages)
+
+
+def test_promise_ids_are_unique() -> None:
+    assert [it for it, count in Counter(promises()).items() if count > 1] == []
+
+
+def test_every_promise_has_a_test() -> None:
+    assert [it for it in promises() if it not in marked_promises()] == []
+
+
+def test_every_marker_names_a_promise() -> None:
+    known = set(promises())
+    assert marked_promises()
+    assert {it: path for it, path in marked_promises().items() if it not in known} == {}
 
 
 def test_cited_paths_exist() -> None:
@@ -158,6 +206,11 @@ def test_only_stale_citations_are_reported() -> None:
     assert missing_paths(text) == {"cluster/gone.py"}
     assert missing_names(text) == {"cluster.gone", "cluster.model.version.GONE"}
     assert missing_private_names(f"`_Rewriter`, `_{'Gone'}`") == {"_" + "Gone"}
+
+
+def test_functions_and_files_count_as_cited_tests() -> None:
+    text = "`test_a`, `tests/unit/test_b.py`, `tests/formats/`, `make test-browser`, `latest_c`"
+    assert cited_tests(text) == {"test_a", "tests/unit/test_b.py"}
 
 
 def test_only_prose_counts_as_overlong() -> None:

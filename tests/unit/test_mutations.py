@@ -35,9 +35,10 @@ def test_make_test_runs_the_tests_of_every_mutation() -> None:
     assert sorted(set(suspects) - selected) == []
 
 
-def test_every_mutation_names_a_section_of_the_guarantees() -> None:
-    page = (ROOT / "docs/reference/guarantees.md").read_text()
-    assert {it.guarantee for it in MUTATIONS} <= set(re.findall(r"(?m)^###? (.+)$", page))
+def test_every_mutation_names_a_section_of_the_promises() -> None:
+    pages = ("docs/reference/guarantees.md", "docs/security/defenses.md")
+    text = "".join((ROOT / page).read_text() for page in pages)
+    assert {it.guarantee for it in MUTATIONS} <= set(re.findall(r"(?m)^###? (.+)$", text))
 
 
 SAMPLE_TESTS = """

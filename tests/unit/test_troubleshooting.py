@@ -1,4 +1,4 @@
-"""Every message that the troubleshooting pages quote exists in the source code."""
+"""Every message in a table of the manual with the column "Message" exists in the source code."""
 
 import re
 from pathlib import Path
@@ -8,13 +8,17 @@ import pytest
 from tests.unit.advice import source_strings
 
 DOCS = Path(__file__).parents[2] / "docs"
-GUIDE = DOCS / "guides/troubleshooting.md"
-PAGES = (GUIDE, DOCS / "reference/damaged-files.md")
-QUOTED = re.compile(r"^(?:###?|\|) `([^`]+)`", re.MULTILINE)
-"""A message in a heading or in the first column of a table."""
+TABLE = re.compile(r"^\| Message \|.*\n.*\n((?:\|.*\n)+)", re.MULTILINE)
+QUOTED = re.compile(r"\| `([^`]+)`")
 PLACEHOLDER = re.compile(r"\b(?!(?:CA|CPU|IP|MTU|NAT|VXLAN)\b)[A-Z]{2,}\b")
 """A word in capitals that stands for a variable part of a message."""
-MESSAGES: list[str] = [it for page in PAGES for it in QUOTED.findall(page.read_text())]
+ROWS: list[str] = [
+    row
+    for page in sorted((*DOCS.glob("guides/*.md"), *DOCS.glob("reference/*.md")))
+    for table in TABLE.findall(page.read_text())
+    for row in table.splitlines()
+]
+MESSAGES: list[str] = [quoted[1] for row in ROWS if (quoted := QUOTED.match(row))]
 
 
 def exists_in_source(message: str) -> bool:
@@ -29,9 +33,8 @@ def test_quoted_message_exists_in_source(message: str) -> None:
 
 
 def test_every_entry_quotes_a_message() -> None:
-    headings = re.findall(r"^### .*", GUIDE.read_text(), re.MULTILINE)
-    assert headings
-    assert [heading for heading in headings if not QUOTED.fullmatch(heading)] == []
+    assert ROWS
+    assert [row for row in ROWS if not QUOTED.match(row)] == []
 
 
 def test_reworded_message_is_not_found() -> None:

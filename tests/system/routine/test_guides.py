@@ -80,7 +80,10 @@ def find_lock(world, s1):
     psql = "hivewire exec shop_db -- psql -U postgres -Atc"
     request = f"curl -sk --resolve shop.example.com:443:{s1.address} https://shop.example.com"
     tasks = world.operate("hivewire stack ps --quiet shop")
-    with world.reading("slow-requests.md") as reader, ThreadPoolExecutor(1) as executor:
+    with (
+        world.reading("troubleshooting.md", "Requests are slow") as reader,
+        ThreadPoolExecutor(1) as executor,
+    ):
         lock = f"{psql} 'BEGIN; LOCK orders; SELECT pg_sleep(200)'"
         locking = executor.submit(world.operate, lock, status=2)
         holder = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
