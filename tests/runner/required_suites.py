@@ -63,7 +63,7 @@ REQUIRED_SUITES = {
     "test-tutorial": (
         "cluster/acme",
         "cluster/images/transfer",
-        "docs/guides/ci.md",
+        "docs/guides/releases.md",
         "docs/tutorial-deploy.md",
     ),
     "test-upgrade": ("cluster/model/protocol_level.py", "tests/data/releases"),

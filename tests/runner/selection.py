@@ -71,7 +71,7 @@ TABLE = {
     "CHANGELOG.md": (_VERSION_TESTS,),
     "docs": _MANUAL_TESTS,
     "docs/tutorial.md": ("tests/e2e/test_manual.py",),
-    "docs/guides/canary.md": ("tests/e2e/clients/test_releases.py",),
+    "docs/guides/releases.md": ("tests/e2e/clients/test_releases.py",),
     "docs/guides/install.md": (_VERSION_TESTS,),
     "docs/guides/monitoring.md": ("tests/e2e/test_alerts.py",),
     "docs/reference": (f"{_UNIT}/test_reference.py",),

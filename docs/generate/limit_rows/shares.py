@@ -1,5 +1,6 @@
 """The limits and timers of resources that tasks and strangers share."""
 
+from cluster.agent.tasks import files
 from cluster.aio import request_shares
 from cluster.control import reaper
 from cluster.dispatch import admission
@@ -7,7 +8,6 @@ from cluster.dispatch.sessions import write_budget
 from cluster.formats.images import layout, manifest, tar_file
 from cluster.images import store, unpack
 from cluster.model import secret_config
-from cluster.runtime import cgroups
 from cluster.runtime.shim import log_format, log_forwarder, users
 from dataplane.dns import forwarder, listener
 from dataplane.haproxy import config
@@ -29,7 +29,6 @@ SECTIONS: Sections = {
             config.CLIENT_REQUESTS_MAX,
             f"Only while the service has {config.BUSY_REQUESTS:,}.",
         ),
-        ("PIDs of all tasks", f"{cgroups.TASKS_PIDS_RATIO:.0%} of the host's"),
         (
             "Daemon time of a worker, read-only user or address",
             f"{request_shares.CPU_SHARE:.0%}",
@@ -66,7 +65,7 @@ SECTIONS: Sections = {
         ("Size of `/etc/passwd` or `/etc/group`", size(users.FILE_BYTES_MAX)),
         ("Groups of a task's user", users.GROUPS_MAX),
     ],
-    "Logs and retired secrets": [
+    "Logs and secrets of tasks": [
         (
             "Size of a task's log file",
             size(log_format.FILE_BYTES_MAX),
@@ -83,6 +82,7 @@ SECTIONS: Sections = {
             size(log_forwarder.SYSLOG_BYTES_MAX),
             "Longer lines are split. A TCP receiver must accept this size.",
         ),
+        ("Size of the secrets and configs of a task", size(files.TASK_FILES_BYTES_MAX)),
         ("Retired values that a secret remembers", secret_config.RETIRED_VALUES_MAX),
     ],
 }
