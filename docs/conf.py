@@ -25,7 +25,7 @@ html_title = f"hivewire {VERSION}"
 
 
 def _append_module_index(_app: Sphinx, page: str, source: list[str]) -> None:
-    if page == "development/modules":
+    if page == "architecture":
         source[0] = "\n\n".join((source[0], *modules.blocks()))
 
 
