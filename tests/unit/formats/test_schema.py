@@ -1,22 +1,23 @@
-"""`docs/reference/formats.md` matches the code, and lists all incompatible changes."""
+"""`docs/development/formats.md` matches the code, and all incompatible changes are reviewed."""
 
 import importlib
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
 from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL
 from cluster.model.version import VERSION
-from tests.formats import RECORDS, SCHEMA_FILE, recorded_versions, schema
+from tests.formats import RECORDS, REVIEWED_CHANGES, SCHEMA_FILE, recorded_versions, schema
 from tests.formats.schema import Member, Schema, incompatible
 from tests.formats.values import LEVEL_MODULE
 from tests.support import next_release
 from tests.support.previous_release import CHECKOUT, OLDEST_RELEASE, RELEASE
 
-PAGE = (CHECKOUT / "docs/reference/formats.md").read_text()
+PAGE = (CHECKOUT / "docs/development/formats.md").read_text()
 VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)
 
 
@@ -100,9 +101,8 @@ def test_compatibility_code_exists_only_for_the_previous_release() -> None:
 
 
 def test_every_incompatible_change_is_documented() -> None:
-    _, heading, section = PAGE.partition("## Reviewed changes")
-    assert heading
-    explained = set(re.findall(r"^- `([\w.]+)`", section, re.MULTILINE))
+    reasons = tomllib.loads(REVIEWED_CHANGES.read_text())
+    explained = {name for name, reason in reasons.items() if reason.strip()}
     current = schema.describe()
     found = {name for it in recorded_versions() for name in incompatible(recorded(it), current)}
     assert found == explained
