@@ -1,6 +1,7 @@
 """The limits and timers of nodes and managers."""
 
 from cluster.agent.tasks import draining
+from cluster.aio import overload
 from cluster.api import node_proxy
 from cluster.api.admin import shutdown as shutdown_route
 from cluster.api.admin import users
@@ -11,12 +12,12 @@ from cluster.client.provision import host
 from cluster.consensus import node as raft
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.storage import reserve
-from cluster.dispatch import connections
-from cluster.dispatch.sessions import server
+from cluster.dispatch import channel, connections
+from cluster.dispatch.sessions import reporter, server
 from cluster.local import bootstrap
 from cluster.model import cluster, node
-from cluster.node.manager import recovery
-from cluster.node.member import cluster_member, conditions, floating, shutdown
+from cluster.node.manager import leader_health, recovery
+from cluster.node.member import clones, cluster_member, conditions, floating, shutdown
 from cluster.runtime import eviction
 from dataplane.kernel.host import conntrack_shares, sandbox_shares, tables
 from docs.generate.limit_rows import Sections, duration, size
@@ -37,6 +38,16 @@ SECTIONS: Sections = {
         ("Wait of a read without a leader", duration(raft.READ_S)),
         ("Wait of a write without a leader", duration(raft.PROPOSE_S)),
         ("Wait of either for a slow leader", duration(raft.SLOW_S_MAX)),
+        (
+            "Time without the leader until a manager refuses sessions",
+            duration(reporter.ISOLATION_TIMEOUT_S),
+        ),
+        (
+            "Time without other managers' reports until a leader hands over",
+            duration(leader_health.REPORT_TIMEOUT_S),
+            f"It grows to {duration(leader_health.REPORT_TIMEOUT_S_MAX)} if that recurs.",
+        ),
+        ("Removed nodes that the managers remember", node.REMOVED_NODES_MAX),
         ("Wait for nodes to reconnect after a recovery", duration(recovery.RECONNECT_WAIT_S)),
         (
             "Disk space reserved for Raft",
@@ -49,7 +60,20 @@ SECTIONS: Sections = {
     ],
     "Node failures, restarts and shutdowns": [
         ("Heartbeats that a node may miss", server.HEARTBEATS_MISSED_MAX),
-        ("Longest extension of that under overload", duration(server.ALLOWANCE_S_MAX)),
+        (
+            "Longest extension of that under overload",
+            duration(server.ALLOWANCE_S_MAX),
+            (
+                f"It is about {overload.DELAYS_PER_EXCHANGE} times the longest stall of the last "
+                f"{duration(overload.MEMORY_S)}."
+            ),
+        ),
+        ("Time until a session with a dead host ends", duration(channel.USER_TIMEOUT_MS / 1000)),
+        (
+            "Time for a node to answer its clone's challenge",
+            duration(server.CHALLENGE_S),
+            f"A refused copy asks again every {duration(clones.ASK_INTERVAL_S)}.",
+        ),
         ("Interval of gossip probes", duration(_GOSSIP.probe_interval_s)),
         (
             "Suspicion before gossip declares a node dead",
