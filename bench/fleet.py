@@ -4,6 +4,17 @@ All nodes share this host's cores. Costs are the CPU time of a worker that does 
 task, with its sidecars and shims, minus its idle usage. Wall times include the wait for a core, and
 so are upper bounds. Requires root and the prerequisites of `make test-applications`.
 
+The parts are:
+
+- `burst`: 150 containers start on a worker that has 100, of which twenty run a health check.
+- `services`: on five nodes, a service with one replica and a published port starts on another node.
+  Ten services share a network. In `network`, all of them do.
+- `nodes`: beside a global service, one with two replicas is updated under load. The largest cluster
+  is then disrupted. A recovery ends when all live nodes are Ready, all replicas run, and every node
+  balances across all of them, so after a power cut it includes the replacement delay. During the
+  CPU starvation, busy loops leave each daemon less CPU time than it needs when idle.
+
+The benchmark fails if a request fails during an update or a drain.
 One part can run alone, at any sizes: `python -m bench.fleet services 10 1000`.
 """
 

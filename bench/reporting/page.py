@@ -1,32 +1,33 @@
-"""Generates the tables and charts of the manual's pages on benchmarks and scale."""
+"""Generates the tables and charts of the manual's page on performance.
+
+The page describes one release, the newest in the results file. The file also keeps the results of
+older releases, and comparisons with them, which serve only to notice regressions.
+"""
 
 import math
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from html import escape
 from pathlib import Path
 
 from bench.reporting.results import ROOT, MetricResult
 
-PAGE = ROOT / "docs/reference/benchmarks.md"
+PAGE = ROOT / "docs/reference/performance.md"
 CHART = ROOT / "docs/images/benchmarks.svg"
-SCALE_PAGE = ROOT / "docs/reference/scale.md"
 SCALE_CHART = ROOT / "docs/images/scale.svg"
 _BEGIN = "<!-- Generated from bench/results.json by `make bench`. Do not edit. -->\n"
 _END = "<!-- End of generated text. -->\n"
-MAIN_METRICS = (
-    "deploy_new_s",
-    "pull_unlimited_s",
-    "container_replicas_10_s",
-    "failover_last_failure_s",
-    "overlay",
-    "ingress_connections_dnat",
-    "routed_http1_traefik",
-    "routed_http1_haproxy",
-    "idle_worker_mb",
-    "idle_worker_cpu_percent",
+SWARM_SERIES = (
+    "Path",
+    "Path, with default settings",
+    "Floor",
+    "Overhead",
+    "Event",
+    "Clients",
+    "Node",
 )
-"""The results that follow the comparison with Swarm."""
+"""The tables of the comparison with Swarm, in the order of the page."""
+NOT_MEASURED = "Not measured on this release.\n"
 
 # Chart geometry, in pixels.
 _WIDTH, _TOP, _ROW, _BOTTOM = 800, 56, 36, 52
@@ -35,22 +36,55 @@ _PANEL_WIDTH, _PANEL_HEIGHT, _PANEL_LEFT, _PANEL_TOP, _PANEL_STEP = 200, 200, 40
 _FASTER, _SLOWER, _GRAY = "#2b6cb0", "#c05621", "#59636e"
 
 
+def published(results: Sequence[MetricResult]) -> list[MetricResult]:
+    """Return the results of the newest release, without the comparisons with earlier releases."""
+    newest = _newest_release(results)
+    with_own_peer = {it.benchmark for it in results if _has_own_peer(it)}
+    with_other_peer = {it.benchmark for it in results if it.peer and not _has_own_peer(it)}
+    regression_checks = with_own_peer - with_other_peer
+    current = [it for it in results if it.run and it.run.release == newest]
+    return [it for it in current if it.benchmark not in regression_checks and not _has_own_peer(it)]
+
+
+def _has_own_peer(result: MetricResult) -> bool:
+    return result.peer.startswith("hivewire ")
+
+
+def _newest_release(results: Sequence[MetricResult]) -> str:
+    releases = {it.run.release for it in results if it.run}
+    return max(releases, key=lambda release: [int(part) for part in release.split(".")])
+
+
 def generated_files(results: Sequence[MetricResult]) -> dict[Path, str]:
-    """Return the up-to-date contents of the pages and the charts, keyed by path."""
-    fleet = [it for it in results if it.benchmark == "fleet"]
-    others = [it for it in results if it.benchmark not in ("fleet", "swarm") and it.run]
-    swarm = [it for it in results if it.benchmark == "swarm"]
+    """Return the up-to-date contents of the page and of the charts that it shows, keyed by path."""
+    shown = published(results)
+    swarm = [it for it in shown if it.benchmark == "swarm"]
+    fleet = [it for it in shown if it.benchmark == "fleet"]
+    others = [it for it in shown if it.benchmark not in ("fleet", "swarm")]
     comparisons = [
-        comparison([it for it in swarm if it.series == series])
-        for series in dict.fromkeys(it.series for it in swarm)
+        _section(comparison, [it for it in swarm if it.series == series]) for series in SWARM_SERIES
     ]
-    main = [it for metric in MAIN_METRICS for it in results if it.metric == metric]
-    return {
-        PAGE: _filled(PAGE, *comparisons, table(main), table(others), hosts(others)),
-        CHART: chart(others),
-        SCALE_PAGE: _filled(SCALE_PAGE, _scale_table(fleet)),
-        SCALE_CHART: _scale_chart(fleet),
-    }
+    others_text = _section(table, others)
+    fleet_text = _section(_scale_table, fleet)
+    charts: dict[Path, str] = {}
+    if any(it.relative_speed for it in others):
+        charts[CHART] = chart(others)
+        others_text += _image(CHART, "Bar chart of the relative speeds in the table")
+    if any(it.series for it in fleet):
+        charts[SCALE_CHART] = _scale_chart(fleet)
+        fleet_text += _image(SCALE_CHART, "A worker's CPU time per change against size")
+    opening = f"All figures were measured on hivewire {_newest_release(results)}.\n\n{hosts(shown)}"
+    return {PAGE: _filled(PAGE, opening, *comparisons, others_text, fleet_text), **charts}
+
+
+def _section(
+    render: Callable[[Sequence[MetricResult]], str], results: Sequence[MetricResult]
+) -> str:
+    return render(results) if results else NOT_MEASURED
+
+
+def _image(path: Path, description: str) -> str:
+    return f"\n![{description}](../images/{path.name})\n"
 
 
 def _filled(path: Path, *generated: str) -> str:
@@ -64,7 +98,10 @@ def _filled(path: Path, *generated: str) -> str:
 
 def write(results: Sequence[MetricResult]) -> None:
     """Regenerate the tables and the charts on disk."""
-    for path, text in generated_files(results).items():
+    files = generated_files(results)
+    for unused in {CHART, SCALE_CHART} - files.keys():
+        unused.unlink(missing_ok=True)
+    for path, text in files.items():
         path.write_text(text)
 
 
@@ -72,8 +109,8 @@ def table(results: Sequence[MetricResult]) -> str:
     """Return the results as a Markdown table, followed by their numbered notes."""
     notes = list(dict.fromkeys(result.note for result in results if result.note))
     lines = [
-        "| Benchmark | Metric | hivewire | Peer | Relative speed | Version |",
-        "|---|---|--:|---|--:|---|",
+        "| Benchmark | Metric | hivewire | Peer | Relative speed |",
+        "|---|---|--:|---|--:|",
     ]
     for result in results:
         title = result.title + (" (**simulated**)" if result.simulated else "")
@@ -84,7 +121,6 @@ def table(results: Sequence[MetricResult]) -> str:
             _value_cell(result),
             _peer_cell(result),
             f"{result.relative_speed:.2f}" if result.relative_speed else "",
-            _version_cell(result),
         )
         lines.append(f"| {' | '.join(cells)} |")
     if notes:
@@ -132,13 +168,9 @@ def hosts(results: Sequence[MetricResult]) -> str:
 
 
 def _scale_table(results: Sequence[MetricResult]) -> str:
-    lines = ["| Metric | Result | Version |", "|---|--:|---|"]
-    lines += [f"| {it.title} | {_value_cell(it)} | {_version_cell(it)} |" for it in results]
+    lines = ["| Metric | Result |", "|---|--:|"]
+    lines += [f"| {it.title} | {_value_cell(it)} |" for it in results]
     return "\n".join(lines) + "\n"
-
-
-def _version_cell(result: MetricResult) -> str:
-    return result.run.release if result.run else ""
 
 
 def _value_cell(result: MetricResult) -> str:
@@ -187,11 +219,10 @@ def chart(results: Sequence[MetricResult]) -> str:
     for row, (result, speed) in enumerate(bars):
         x, y = x_of(speed), _TOP + _ROW * row
         color, anchor, gap = (_FASTER, "start", 6) if speed >= 1 else (_SLOWER, "end", -6)
-        release = f" (measured with {result.run.release})" if result.run else ""
         label = result.title.replace("`", "") + (" (simulated)" if result.simulated else "")
         parts += [
             _text(_LABEL_RIGHT, y + 16, label, "end"),
-            _text(_LABEL_RIGHT, y + 29, f"vs. {result.peer}{release}", "end", size=11, color=_GRAY),
+            _text(_LABEL_RIGHT, y + 29, f"vs. {result.peer}", "end", size=11, color=_GRAY),
             (
                 f'<rect x="{min(x, parity)}" y="{y + 8}" width="{max(1, abs(x - parity))}" '
                 f'height="20" fill="{color}"/>'

@@ -37,20 +37,50 @@ def test_printed_measurement_replaces_only_its_entry(capsys: pytest.CaptureFixtu
     latest = results.updated([replace(START, note="Busy."), other], "containers", measured, RUN)
 
     assert latest == [replace(START, value=40, peer_value=20, ratio=2, run=RUN), other]
-    assert "| 40 ms | runc: 20 ms | 0.50 | 9.9.9 |" in page.table(latest)
+    assert "| 40 ms | runc: 20 ms | 0.50 |\n" in page.table(latest)
 
 
-def test_page_shows_main_results_before_and_after_they_are_measured() -> None:
-    def opening(**figures: object) -> str:
-        entries = [
-            replace(it, **figures) if it.metric in page.MAIN_METRICS else it
-            for it in results.load()
-        ]
-        text = page.generated_files(entries)[page.PAGE]
-        return text.partition("## Main results")[2].partition("## All results")[0]
+def test_only_the_newest_release_is_published() -> None:
+    older = replace(START, metric="older", value=1, run=RUN)
+    newest = replace(older, metric="newest", run=replace(RUN, release="9.10.0"))
 
-    assert opening(value=None, run=None).count("| not measured |") == 10
-    assert opening(value=1, run=RUN).count("| 9.9.9 |") == 10
+    assert page.published([START, older, newest]) == [newest]
+
+
+def test_comparisons_with_earlier_releases_are_not_published() -> None:
+    with_peer = replace(START, value=1, run=RUN)
+    with_release = replace(with_peer, peer="hivewire 9.8.0")
+    without_peer = replace(with_peer, peer="")
+    regression_check = [replace(it, benchmark="idle") for it in (with_release, without_peer)]
+
+    entries = [with_peer, with_release, without_peer, *regression_check]
+
+    assert page.published(entries) == [with_peer, without_peer]
+
+
+def test_results_return_to_the_page_once_when_they_are_measured() -> None:
+    entries = results.load()
+    only_one = page.generated_files([*entries, replace(START, value=1, run=RUN)])
+    assert list(only_one) == [page.PAGE]
+    assert only_one[page.PAGE].count(page.NOT_MEASURED) == len(page.SWARM_SERIES) + 1
+
+    measured = [replace(it, value=7000 + number, run=RUN) for number, it in enumerate(entries)]
+    files = page.generated_files(measured)
+    assert list(files) == [page.PAGE, page.CHART, page.SCALE_CHART]
+    assert page.NOT_MEASURED not in files[page.PAGE]
+    for result in page.published(measured):
+        assert files[page.PAGE].count(f"| {result.value:,}") == 1, result.metric
+
+
+def test_readme_quotes_published_figures() -> None:
+    readme = " ".join((results.ROOT / "README.md").read_text().split())
+    shown = {it.metric: it for it in page.published(results.load())}
+    power_cut = shown["swarm_power_cut_requests"]
+
+    assert f"takes {shown['swarm_vip_remote_request'].ratio:.2f} times" in readme
+    assert f"takes {shown['swarm_default_vip_request'].ratio:.1f} times" in readme
+    assert f"transfer {shown['swarm_default_vip_bulk'].ratio:.0f} times" in readme
+    assert f"{power_cut.value:.0f} new connections fail, and {power_cut.peer_value:.0f} " in readme
 
 
 def test_update_fails_when_metric_is_not_reported() -> None:

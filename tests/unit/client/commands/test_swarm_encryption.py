@@ -1,18 +1,16 @@
 """A new cluster is encrypted unless the request or the daemon declines, and a recovery keeps it."""
 
 import asyncio
-from pathlib import Path
 from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
 
+from bench.reporting import results
 from cluster.model.network import encryption_cost
 from cluster.node.member.description import describe
 from cluster.node.storage.config import NodeConfig
 from tests.unit.client.conftest import Shell
-
-BENCHMARKS = Path(__file__).parents[4] / "docs/reference/benchmarks.md"
 
 
 def is_encrypted(shell: Shell) -> bool:
@@ -89,5 +87,5 @@ async def test_recovery_accepts_only_the_setting_of_the_cluster(
 
 
 def test_note_quotes_the_measured_throughput() -> None:
-    assert "0.28 Gb/s" in encryption_cost()
-    assert "| Userspace WireGuard throughput | 0.28 Gb/s |" in BENCHMARKS.read_text()
+    (throughput,) = (it.value for it in results.load() if it.benchmark == "wireguard")
+    assert f"only {throughput:g} Gb/s" in encryption_cost()
