@@ -1,6 +1,6 @@
 """Real daemons under random faults, while clients of all managers read and write.
 
-`docs/development/chaos.md` lists the faults, the checks and the settings.
+`docs/development/testing.md` lists the faults, the checks and the settings.
 """
 
 import itertools

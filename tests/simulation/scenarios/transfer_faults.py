@@ -2,6 +2,17 @@
 
 An `Operation` can be attempted again and again in one cluster. It checks the command's outcome, and
 `StackData` checks the invariants that hold throughout.
+
+A step is a helper's answer, a freeze or thaw, a task's start or stop, or a commit that changes the
+operation's record. At each, the client is killed, or the coordinating manager, the leader or a node
+with data loses power, is cut off, is killed or is stopped. A run fails unless:
+
+- No task stays frozen for longer than the limit.
+- A complete export shows one moment of both nodes, with every write from before it began.
+- A restore changes all volumes or none, and none if it says so. The replaced data still exists.
+- No task starts on mixed, empty or outdated data, and no volume has two writers.
+- A service with 0 replicas and a completed job do not start.
+- A failed command succeeds when it is repeated, and a restore leaves no staging directory.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""Settings and software that real hosts have. See `docs/development/real-hosts.md`."""
+"""Settings and software that real hosts have."""
 
 import socket
 from collections.abc import Iterator

@@ -143,7 +143,7 @@ class Database:
         """Check the recovery from the block, and log the longest pause of the other writers.
 
         Args:
-            name: The event's name in the tutorial's table.
+            name: The event's name in the log.
             affected: The node whose own writer is expected to pause or stop.
             is_drained: Whether that node still has no writer after the block.
         """

@@ -1,4 +1,4 @@
-"""The status is true during random faults. See `docs/development/chaos.md`.
+"""The status is true during random faults. See `docs/development/testing.md`.
 
 Invariants:
 - If requests have failed for 30 seconds, each manager names the service or a node involved.

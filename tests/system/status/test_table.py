@@ -1,6 +1,6 @@
 """Each fault is healed or named within 30 seconds, and leaves no problem behind.
 
-Each test logs its duration and result. `docs/development/injected-faults.md` lists the faults.
+Each test logs its duration and result. `tests.system.status.faults.FAULTS` lists the faults.
 """
 
 import pytest

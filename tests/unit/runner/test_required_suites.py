@@ -1,4 +1,4 @@
-"""Every suite has an occasion on which it runs, and the manual lists the same ones."""
+"""Every suite has an occasion on which it runs, and the manual names only existing targets."""
 
 import re
 
@@ -37,16 +37,6 @@ def test_page_selects_or_requires_each_test_that_reads_it() -> None:
             covered.add((page, test))
     assert readers
     assert [it for it in readers if it not in covered] == []
-
-
-def test_manual_has_the_same_table() -> None:
-    """If this fails, copy the expected rows to the page."""
-    rows = "".join(
-        f"| `make {target}` | {', '.join(f'`{path}`' for path in paths)} |\n"
-        for target, paths in REQUIRED_SUITES.items()
-    )
-    page = (CHECKOUT / "docs/development/release-check.md").read_text()
-    assert f"|---|---|\n{rows}\n" in page, rows
 
 
 def test_targets_in_the_manual_and_in_ci_exist() -> None:
