@@ -67,7 +67,7 @@ TABLE = {
     "dataplane/kernel": ("tests/netns",),
     "dataplane/wireguard": ("tests/netns",),
     "gossip": (f"{_UNIT}/gossip", f"{_PROTOCOLS}/test_gossip_*"),
-    "README.md": (*_MANUAL_TESTS, "tests/e2e/test_manual.py"),
+    "README.md": (*_MANUAL_TESTS, f"{_UNIT}/test_benchmark_results.py", "tests/e2e/test_manual.py"),
     "CHANGELOG.md": (_VERSION_TESTS,),
     "docs": _MANUAL_TESTS,
     "docs/tutorial.md": ("tests/e2e/test_manual.py",),
@@ -77,12 +77,11 @@ TABLE = {
     "docs/reference": (f"{_UNIT}/test_reference.py",),
     "docs/reference/formats.md": (_VERSION_TESTS,),
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
-    "docs/reference/benchmarks.md": (
+    "docs/reference/performance.md": (f"{_UNIT}/test_benchmark_results.py",),
+    "bench": (
         f"{_CLIENT}/commands/test_swarm_encryption.py",
         f"{_UNIT}/test_benchmark_results.py",
     ),
-    "docs/security/defenses.md": (f"{_UNIT}/test_mutations.py",),
-    "bench": (f"{_UNIT}/test_benchmark_results.py",),
     "tests/mutations": (
         f"{_UNIT}/test_mutants.py",
         f"{_UNIT}/test_mutation_records.py",

@@ -64,12 +64,12 @@ def test_results_return_to_the_page_once_when_they_are_measured() -> None:
     assert list(only_one) == [page.PAGE]
     assert only_one[page.PAGE].count(page.NOT_MEASURED) == len(page.SWARM_SERIES) + 1
 
-    measured = [replace(it, value=7000 + number, run=RUN) for number, it in enumerate(entries)]
+    measured = [replace(it, value=777_000 + number, run=RUN) for number, it in enumerate(entries)]
     files = page.generated_files(measured)
     assert list(files) == [page.PAGE, page.CHART, page.SCALE_CHART]
     assert page.NOT_MEASURED not in files[page.PAGE]
     for result in page.published(measured):
-        assert files[page.PAGE].count(f"| {result.value:,}") == 1, result.metric
+        assert files[page.PAGE].count(f"{result.value:,}") == 1, result.metric
 
 
 def test_readme_quotes_published_figures() -> None:
