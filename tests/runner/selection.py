@@ -75,7 +75,7 @@ TABLE = {
     "docs/guides/install.md": (_VERSION_TESTS,),
     "docs/guides/monitoring.md": ("tests/e2e/test_alerts.py",),
     "docs/reference": (f"{_UNIT}/test_reference.py",),
-    "docs/reference/formats.md": (_VERSION_TESTS,),
+    "docs/development/formats.md": (_VERSION_TESTS,),
     "docs/reference/guarantees.md": (f"{_UNIT}/test_mutations.py",),
     "docs/reference/performance.md": (f"{_UNIT}/test_benchmark_results.py",),
     "bench": (
