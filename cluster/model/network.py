@@ -139,7 +139,7 @@ def encryption_cost(port: int = ENCRYPTED_PATH_PORT) -> str:
     """
     return (
         f"traffic between nodes is encrypted with WireGuard, so allow {port}/udp between them. In "
-        "benchmarks, that takes twice the CPU instructions for a request, and over 30 times as "
+        "benchmarks, that takes twice the CPU instructions for a request, and over 20 times as "
         "many for bulk transfer. Nodes without the kernel's WireGuard reached only 0.28 Gb/s. "
         "To do without encryption, create the cluster with --no-encrypt"
     )

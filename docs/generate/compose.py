@@ -56,8 +56,8 @@ with `file`. A change of the result causes a rolling update.
 - Shipped directories belong to root, and have the mode 0755.
 - In a [writable directory](../guides/compose.md#writable-directories), the directories and the
   public files belong to the task's user instead, who may write to them.
-- A service that release 0.5 or Docker's client deployed keeps its public files, with a note. To
-  apply these rules to it, add `com.docker.stack.file-modes: 'true'` to its `deploy.labels`.
+- A service that was deployed without these rules, as by Docker's client, keeps its public files,
+  with a note. To apply them, add `com.docker.stack.file-modes: 'true'` to its `deploy.labels`.
 
 ## Moved tags
 
@@ -90,8 +90,8 @@ with the images that run.
   on a service without data does not upgrade a server with data.
 - A [migration](../guides/migrations.md) is a one-off task that others wait for, or that a service
   with the same tag depends on.
-- The table also applies after `stack rm`, as long as the service's volumes are bound, unless the
-  service was removed before the last node was upgraded to 0.6.
+- The table also applies after `stack rm`, as long as the service's volumes are bound and their
+  bindings record an image.
 - A bound service that was deployed without a digest counts as if its tag had moved. Until it gets a
   digest, it runs the image that its node has stored under the tag. That changes if the tag is
   pulled or loaded on that node, if the image is pruned, or if the volume moves.
