@@ -5,14 +5,14 @@ from cluster.api.admin import export_passes, exports, restore_upload, volume_hel
 from cluster.client.stack.images import build, logins
 from cluster.control.restores import steps
 from cluster.control.volumes import moves
-from cluster.formats.images import archive, layout, tar_file
+from cluster.formats.images import archive, tar_file
 from cluster.formats.volumes import export_stream, stack_archive
 from cluster.images import inventory, registry
 from cluster.images.distribution import responses
 from cluster.images.peers import keeper, manifests
 from cluster.linux import free_space
 from cluster.model import local_image
-from cluster.node.manager import backup_schedule, image_copies, recovery
+from cluster.node.manager import backup_schedule, image_copies
 from cluster.volumes import archive as volume_archive
 from cluster.volumes import snapshot, store
 from docs.generate.limit_rows import Sections, duration, size
@@ -65,7 +65,6 @@ SECTIONS: Sections = {
             duration(steps.START_TIMEOUT_S),
             "Then the service starts anyway.",
         ),
-        ("Wait for the nodes after a cluster's recovery", duration(recovery.RECONNECT_WAIT_S)),
         ("Retry of a backup to `backup-dir`", duration(backup_schedule.RETRY_S)),
     ],
     "Registries and stored images": [
@@ -105,8 +104,6 @@ SECTIONS: Sections = {
         ),
         ("Interval at which copies are verified", duration(keeper.VERIFY_S)),
         ("Reserved names of removed local images", local_image.RESERVED_TAGS_MAX),
-        ("Members of an image archive", tar_file.ENTRIES_MAX),
-        ("Images in an archive, and names of one image", layout.IMAGES_MAX),
         ("Manifests and indexes in an archive", archive.DOCUMENTS_MAX),
         (
             "Decompressed size of an archive",
