@@ -184,6 +184,10 @@ class Node:
         name = node if known is None else node_name(known)
         return await self._require_manager().nodes.connect(node, name)
 
+    def open_transfer(self) -> AbstractContextManager[None]:
+        """Return a context during which a CA rotation waits for this node."""
+        return nullcontext() if self._member is None else self._member.requests.transfer()
+
     def agent(self) -> Agent | None:
         """Return the agent, or None unless it is running and has the cluster information."""
         agent = self._agent

@@ -12,7 +12,7 @@ import tempfile
 import uuid
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
@@ -321,6 +321,9 @@ class MemoryBackend:
 
     async def connect_node(self, node: NodeId) -> socket.socket:
         raise UnavailableError(f"no manager reaches node {node}")
+
+    def open_transfer(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def agent(self) -> LocalAgent | None:
         return None if self._membership.node is None else self

@@ -23,6 +23,7 @@ from cluster.api.admin.task_pauses import PauseExpiredError, PauseRequest, hold_
 from cluster.api.admin.volume_snapshots import SnapshotRequest
 from cluster.api.backend.cluster_store import ClusterStore
 from cluster.api.backend.interfaces import StoreAndRemote
+from cluster.api.backend.transfers import long_transfer
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import (
@@ -81,6 +82,7 @@ routes = RouteTable()
 
 
 @routes.get(EXPORTS_PATH + "/stacks/{name}")
+@long_transfer
 async def export_stack(backend: StoreAndRemote, request: web.Request) -> web.StreamResponse:
     """Stream all data of a stack as of one moment, as `export_stream` events.
 
@@ -131,6 +133,7 @@ async def export_stack(backend: StoreAndRemote, request: web.Request) -> web.Str
 
 
 @routes.get(EXPORTS_PATH + "/volumes/{name}")
+@long_transfer
 async def export_volume(backend: StoreAndRemote, request: web.Request) -> web.StreamResponse:
     """Stream one volume as `export_stream` events. It needs no quorum, so it can rescue data.
 

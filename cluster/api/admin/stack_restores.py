@@ -23,6 +23,7 @@ from cluster.api.admin.restore_copies import CopyRequest, Target
 from cluster.api.admin.restore_images import load_image, pull_images, with_images
 from cluster.api.admin.restore_upload import Sink, StackUpload, kept_suffix
 from cluster.api.backend.interfaces import StoreAndRemote, StoreLocalAndRemote
+from cluster.api.backend.transfers import long_transfer
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot, json_response, query_flag
@@ -79,6 +80,7 @@ class _Survey:
 
 
 @routes.post(RESTORES_PATH + "/plan")
+@long_transfer
 async def show_plan(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Respond with the plan for the archive whose start, with the manifest, is the request body.
 
@@ -118,6 +120,7 @@ async def show_plan(backend: StoreLocalAndRemote, request: web.Request) -> web.R
 
 
 @routes.post(RESTORES_PATH)
+@long_transfer
 async def restore_stack(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Unpack the archive in the request body on the nodes, and commit its restore.
 

@@ -28,6 +28,7 @@ from cluster.aio.waiting import wait_until
 from cluster.api.admin.volume_relay import open_relay
 from cluster.api.admin.volume_transfers import EXPORT_PATH, IMAGE_PATH, STAGING_PATH, ImageRequest
 from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.transfers import long_transfer
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot
@@ -83,6 +84,7 @@ class MoveProgress(msgspec.Struct, rename="pascal", omit_defaults=True):
 
 
 @routes.post("/hivewire/volume-moves")
+@long_transfer
 async def move_volume(backend: StoreLocalAndRemote, request: web.Request) -> web.StreamResponse:
     """Move a volume to another node.
 

@@ -17,6 +17,7 @@ from cluster.api.admin.restore_upload import kept_suffix, read_upload
 from cluster.api.admin.volume_moves import MoveLease
 from cluster.api.admin.volume_transfers import EXPORT_PATH, STAGING_PATH
 from cluster.api.backend.interfaces import StoreLocalAndRemote
+from cluster.api.backend.transfers import long_transfer
 from cluster.api.http.lookup import find_node
 from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import fresh_snapshot, json_response
@@ -46,6 +47,7 @@ routes = RouteTable()
 
 @routes.get("/hivewire/volume-restores")
 @routes.post("/hivewire/volume-restores")
+@long_transfer
 async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> web.Response:
     """Restore a volume from the archive in the body of a POST request. GET only runs the checks.
 

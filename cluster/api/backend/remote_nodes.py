@@ -1,7 +1,7 @@
 """The API's interface for sending requests to other nodes."""
 
 import socket
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
@@ -48,4 +48,8 @@ class RemoteNodes(NodeContext, Protocol):
         Raises:
             ClusterError: If this node is not a manager, or no manager can reach the given node.
         """
+        ...
+
+    def open_transfer(self) -> AbstractContextManager[None]:
+        """Return a context during which a CA rotation waits for this node. See `transfers`."""
         ...

@@ -15,6 +15,7 @@ from dataclasses import replace
 from hashlib import sha256
 
 from cluster.model.cluster import JoinTokens
+from cluster.model.node import NodeState
 from cluster.state.changes import Change, PutCluster
 from cluster.state.snapshot import Snapshot
 
@@ -52,3 +53,15 @@ def decide(snapshot: Snapshot, new_tokens: Callable[[bytes], JoinTokens]) -> lis
             next_ca=None,
         )
     return [PutCluster(changed, expect=cluster.meta.version)]
+
+
+def is_advancing(snapshot: Snapshot) -> bool:
+    """Return whether nodes are about to reconnect for a rotation that no down node blocks."""
+    cluster = snapshot.cluster
+    if cluster is None:
+        return False
+    live = [it.description for it in snapshot.nodes.values() if it.state is not NodeState.DOWN]
+    if cluster.next_ca is not None:
+        return len(live) == len(snapshot.nodes)
+    trusted = sha256(cluster.trusted_roots).digest()
+    return any(it.trusted not in (b"", trusted) for it in live)

@@ -165,6 +165,7 @@ class ClusterMember:
                 renew=partial(self._renew, peers, identity),
                 announce=self._announce,
                 restart_member=partial(self._restart_after_requests, group),
+                has_transfers=self.requests.has_transfers,
                 clock=self._system.now,
                 rng=self._system.rng,
             )

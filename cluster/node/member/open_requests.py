@@ -12,15 +12,19 @@ from cluster.aio.waiting import poll_until
 FINISH_S = 10.0
 """Maximum wait for open requests. It covers an election, which another manager's restart causes."""
 POLL_S = 0.05
+TRANSFER_HOLD_S = 6 * 3600.0
+"""Maximum time for which one transfer delays a CA rotation, because its client may have stalled."""
 
 
 class OpenRequests:
-    """Counts one member's reads and writes of the cluster state."""
+    """Counts one member's reads and writes of the cluster state, and its long transfers."""
 
     def __init__(self) -> None:
         self.is_finishing = False
         """Whether the member is about to restart, so that new API requests wait for the next."""
         self._count = 0
+        self._transfers: list[float] = []
+        """The start of each open transfer, in monotonic seconds."""
 
     @contextmanager
     def counted(self) -> Generator[None]:
@@ -30,6 +34,21 @@ class OpenRequests:
             yield
         finally:
             self._count -= 1
+
+    @contextmanager
+    def transfer(self) -> Generator[None]:
+        """Count a transfer as open for the duration of a block."""
+        started_at = asyncio.get_running_loop().time()
+        self._transfers.append(started_at)
+        try:
+            yield
+        finally:
+            self._transfers.remove(started_at)
+
+    def has_transfers(self) -> bool:
+        """Return whether a transfer is open that may still delay a CA rotation."""
+        now = asyncio.get_running_loop().time()
+        return any(now - it < TRANSFER_HOLD_S for it in self._transfers)
 
     async def finish(self) -> None:
         """Set `is_finishing`, and wait until no request is open, or for `FINISH_S`."""

@@ -1,7 +1,8 @@
 """Keeps this node's certificate, role and trusted root CAs in sync with the cluster state.
 
 A new role or the removal of a root CA requires new TLS contexts, so the member restarts. Tasks keep
-running.
+running. That restart would cut an export or restore, so a node that serves one postpones its switch
+to the new root, without which the rotation cannot end.
 """
 
 import asyncio
@@ -41,6 +42,7 @@ class TrustManager:
         renew: Callable[[bytes, Role], Awaitable[bytes]],
         announce: Callable[[], None],
         restart_member: Callable[[], None],
+        has_transfers: Callable[[], bool],
         clock: Callable[[], float],
         rng: Random,
     ) -> None:
@@ -54,6 +56,7 @@ class TrustManager:
             renew: Given a PEM CSR and the desired role, returns a PEM certificate.
             announce: Called when the managers should receive the node's new trust state.
             restart_member: Called when new TLS contexts are required.
+            has_transfers: Returns whether a CA rotation must wait for this node.
             clock: Returns the Unix time in seconds.
             rng: Provides jitter for renewals and restarts.
         """
@@ -63,6 +66,7 @@ class TrustManager:
         self._renew = renew
         self._announce = announce
         self._restart_member = restart_member
+        self._has_transfers = has_transfers
         self._clock = clock
         self._rng = rng
         self._credentials = credentials
@@ -72,6 +76,8 @@ class TrustManager:
         """Digest of the root CA that should sign this node's certificate; empty until known."""
         self._roots = credentials.ca
         """The root CAs that this node should trust. It does so once it has saved them."""
+        self._loaded_roots = credentials.ca
+        """The root CAs of the TLS contexts, which keep a removed one until the member restarts."""
         self._changed = asyncio.Event()
         self._has_fewer_roots = asyncio.Event()
 
@@ -99,7 +105,7 @@ class TrustManager:
         One hash covers all trusted root CAs, and the other identifies the CA that signed the node's
         certificate. The managers use them to track the progress of a CA rotation.
         """
-        trusted = sha256(self._credentials.ca).digest()
+        trusted = sha256(self._loaded_roots).digest()
         return replace(node, trusted=trusted, issuer=self._own_issuer())
 
     def update(self, info: ClusterInfo) -> None:
@@ -136,6 +142,7 @@ class TrustManager:
         self._credentials = following
         if before in roots:
             self._contexts.trust(self._certificates)
+            self._loaded_roots = roots
             self._announce()
         else:
             self._has_fewer_roots.set()
@@ -147,7 +154,7 @@ class TrustManager:
         self._restart_member()
 
     def _is_issuer_current(self) -> bool:
-        return self._issuer in (b"", self._own_issuer())
+        return self._issuer in (b"", self._own_issuer()) or self._has_transfers()
 
     def _own_issuer(self) -> bytes:
         return issuer_digest(self._credentials.certificate, self._credentials.ca)

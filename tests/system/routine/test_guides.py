@@ -181,6 +181,6 @@ def rebuild_from_cluster_backup(world, s4, backup_key):
     with visitors(s4, SHOP) as pages, world.reading("backup.md", section, s4) as reader:
         reader.run("swarm restore")
         reader.run("node rm")
-        wait_until("the stack is restored", reader.poll("stack restore"), seconds=300)
+        reader.run("stack restore")
         reader.run("--availability active")
     assert set(pages) == {SHOP}

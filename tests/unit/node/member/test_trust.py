@@ -34,6 +34,7 @@ def test_lagging_manager_cannot_remove_the_root_of_the_own_certificate(tmp_path:
         renew=Mock(),
         announce=Mock(),
         restart_member=Mock(),
+        has_transfers=lambda: False,
         clock=lambda: NOW,
         rng=Random(1),
     )
