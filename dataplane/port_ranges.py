@@ -4,8 +4,8 @@ The Engine API and a node's plan list each port. The cluster state, gossip, nfta
 for users have one entry per range, so their size does not grow with the length of a range.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable
+from itertools import pairwise
 
 RANGE_PORTS_MIN = 32
 """The number of consecutive ports from which they are stored and load-balanced as one range."""
@@ -33,18 +33,15 @@ def runs[Port](
     items = list(ports)
     if len(items) < length_min:
         return [[it] for it in items]
-    alike = defaultdict[Hashable, list[tuple[int, int]]](list)
-    for position, port in enumerate(items):
-        kind, number = place(port)
-        alike[kind].append((number, position))
-    found: list[list[int]] = []
-    for numbered in alike.values():
-        following = None
-        for number, position in sorted(numbered):
-            if number != following:
-                found.append([])
-            found[-1].append(position)
-            following = number + 1
+    places = [place(it) for it in items]
+    kinds = {kind: position for position, (kind, _) in enumerate(places)}  # makes them sortable
+    ordered = sorted([(kinds[kind], number, at) for at, (kind, number) in enumerate(places)])
+    starts = [
+        index
+        for index, (kind, number, _) in enumerate(ordered)
+        if index == 0 or ordered[index - 1][:2] != (kind, number - 1)
+    ]
+    found = [[at for *_, at in ordered[a:b]] for a, b in pairwise([*starts, len(ordered)])]
     kept = [run for run in found if len(run) >= length_min]
     kept += ([position] for run in found if len(run) < length_min for position in run)
     return [[items[position] for position in run] for run in sorted(kept)]

@@ -91,7 +91,7 @@ from dataplane.kernel.rules.filter_rules import (
 )
 from dataplane.memo import Memo
 from dataplane.plan import Peer, Protocol, PublishedPort
-from dataplane.port_ranges import format_range, runs
+from dataplane.port_ranges import RANGE_PORTS_MIN, format_range, runs
 from dataplane.state import Base, IngressRules
 
 EGRESS_TABLE_NAME = f"netdev {TABLE}"
@@ -209,7 +209,7 @@ def _render(memo: Memo, rules: IngressRules, kernel: KernelFeatures) -> Rendered
     host = _Host(kernel, rules.has_firewall)
     ranges = memo.call("", port_runs, rules.ports)
     firsts = [run[0] for run in ranges]
-    counts = {(run[0].protocol, run[0].port): len(run) for run in ranges if len(run) > 1}
+    counts = {(first.protocol, first.port): 1 + len(later) for first, *later in ranges if later}
     targets = {
         family: tuple(filter(None, memo.map(family, _target, firsts, host, family, counts)))
         for family in node_families(rules.base)
@@ -238,7 +238,7 @@ def _frame(rules: IngressRules, kernel: KernelFeatures) -> str:
     return nft.digest(example, peers + shared)
 
 
-def port_runs(ports: Iterable[PublishedPort]) -> list[list[PublishedPort]]:
+def port_runs(ports: Sequence[PublishedPort]) -> list[list[PublishedPort]]:
     """Group the ports that share one chain: the ranges that keep their numbers in the tasks."""
 
     def place(port: PublishedPort) -> tuple[Hashable, int]:
@@ -247,6 +247,9 @@ def port_runs(ports: Iterable[PublishedPort]) -> list[list[PublishedPort]]:
         addresses = tuple(int(it.address) for it in port.backends)
         return (addresses, _SETTINGS(port)), port.port
 
+    candidates = [it for it in ports if not it.backends or it.backends[0].port == it.port]
+    if len(candidates) < RANGE_PORTS_MIN:  # usual, and this runs for each change of any port
+        return [[it] for it in ports]
     return runs(ports, place)
 
 
