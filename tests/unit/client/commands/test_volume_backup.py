@@ -128,14 +128,18 @@ async def test_export_succeeds_if_a_task_mounts_the_volume_but_changes_nothing(
 async def test_export_of_a_changing_volume_fails_unless_live(shell: Shell, tmp_path: Path) -> None:
     directory = data_directory(tmp_path / "n1", "data")
     (directory / "log").touch()
-    script = "while :; do echo row >>log; sleep 0.005; done"
+    script = "while :; do echo row 1<>log; done"
     writer = await asyncio.create_subprocess_exec("sh", "-c", script, cwd=directory)
     try:
-        failed = await volume(shell, "export data", code=1)
+        # On a busy host, the writer can get no CPU during a capture, which is then correct.
+        for _ in range(20):
+            if (failed := await volume(shell, "export data", code=None)).exit_code:
+                break
         live = await volume(shell, "export --live data")
     finally:
         writer.kill()
         await writer.wait()
+    assert failed.exit_code == 1
     assert "such as '/log'" in failed.stderr
     assert "--live" in failed.stderr
     refusal = await volume(shell, "restore data --node w1 -f", failed.stdout_bytes, code=1)

@@ -8,8 +8,9 @@ from cluster.cli.root import main
 from tests.unit.client.conftest import Shell
 
 
-async def volume(shell: Shell, command: str, stdin: bytes = b"", code: int = 0) -> Result:
+async def volume(shell: Shell, command: str, stdin: bytes = b"", code: int | None = 0) -> Result:
+    """Run a command, and check its exit code unless `code` is None."""
     arguments = ["-H", f"unix://{shell.socket}", "volume", *command.split()]
     result = await asyncio.to_thread(CliRunner().invoke, main, arguments, stdin)
-    assert result.exit_code == code, result.stderr
+    assert code in (None, result.exit_code), result.stderr
     return result
