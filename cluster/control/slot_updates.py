@@ -321,7 +321,7 @@ class SlotUpdates:
             node=None if isinstance(key, int) else key,
             spec_version=spec_version,
             is_update=is_update,
-            status=TaskStatus(TaskState.NEW, now, "created"),
+            status=self._first_status(before),
             service_labels=service.spec.labels,
             service_settings=service.spec.settings,
             history=history_after(before, spec, now),
@@ -329,6 +329,14 @@ class SlotUpdates:
             meta=Meta(created_at=max(now, begun_at, created_at), updated_at=now),
         )
         return PutTask(task)
+
+    def _first_status(self, before: Task | None) -> TaskStatus:
+        service, now = self._service, self._clock.now
+        # A global service still runs on the nodes that join later.
+        is_late = service.spec.mode.is_global and self._snapshot.tasks.by_service.get(service.id)
+        if service.starts_completed and before is None and not is_late:
+            return TaskStatus(TaskState.COMPLETE, now, "completed before the export")
+        return TaskStatus(TaskState.NEW, now, "created")
 
     def _has_failed(self, task: Task) -> bool:
         """Return whether a task ended by itself or with its node, so its successor is a restart."""

@@ -97,6 +97,11 @@ class Restore:
     """The number of stages, from the last one, whose tasks may be assigned again."""
     error: str = ""
     """Why the last attempt to install a copy has failed, or why a copy is lost."""
+    completed: dict[str, str] = field(default_factory=dict)
+    """The one-off tasks that have completed on this data, and are not deployed yet, with images.
+
+    The record and its `copies` stay until each is deployed, or the data is released or replaced.
+    """
 
     @property
     def is_replacing(self) -> bool:

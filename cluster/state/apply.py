@@ -57,7 +57,7 @@ from cluster.state.ports import (
 )
 from cluster.state.premises import check_premises, writes_specs
 from cluster.state.released_vips import with_released_vips
-from cluster.state.restores import apply_restore
+from cluster.state.restores import apply_restore, without_completion, without_released_data
 from cluster.state.secrets_configs import changed_files, check_references
 from cluster.state.snapshot import Snapshot
 from cluster.state.task_networks import with_network_change
@@ -315,6 +315,8 @@ class SnapshotDraft:
         }
         others = _without(self._volumes, change.volume)
         self._volumes = {**others, change.volume: owners} if owners else others
+        if any(it.completed for it in self._restores.values()):
+            self._restores = without_released_data(self.snapshot())
 
     def _record_export(self, change: c.RecordExport) -> None:
         owners = self._volumes.get(change.volume, {})
@@ -443,6 +445,8 @@ class SnapshotDraft:
             if attachment.target not in self._networks:
                 raise NotFoundError(f"network {attachment.target} not found")
         check_references(service.spec.task, self._files)
+        if old is None and any(it.completed for it in self._restores.values()):
+            self._restores = without_completion(self._restores, service.spec.name)
         has_changed = old is None or service.update_status != old.update_status
         self._services = {
             **self._services,

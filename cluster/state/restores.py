@@ -79,6 +79,38 @@ def holding_restore(snapshot: Snapshot, task: Task) -> Restore | None:
     return None
 
 
+def completed_image(snapshot: Snapshot, stack: str, service: str) -> str | None:
+    """Return the image with which an undeployed service had completed on restored data, if any."""
+    for restore in snapshot.restores.values():
+        is_committed = restore.phase is not RestorePhase.STAGING
+        if restore.stack == stack and is_committed and service in restore.completed:
+            return restore.completed[service]
+    return None
+
+
+def without_completion(restores: Mapping[str, Restore], service: str) -> dict[str, Restore]:
+    """Return the restores after the creation of a service, whose own tasks count from then on."""
+    return {
+        key: replace(it, completed={k: v for k, v in it.completed.items() if k != service})
+        if service in it.completed
+        else it
+        for key, it in restores.items()
+    }
+
+
+def without_released_data(snapshot: Snapshot) -> dict[str, Restore]:
+    """Return the restores, without the completions of those whose volumes are all released."""
+
+    def is_released(restore: Restore) -> bool:
+        bindings = (snapshot.volumes.get(it.volume, {}).values() for it in restore.copies)
+        return restore.is_over and all(it.is_released for owners in bindings for it in owners)
+
+    return {
+        key: replace(it, completed={}) if it.completed and is_released(it) else it
+        for key, it in snapshot.restores.items()
+    }
+
+
 def apply_restore(snapshot: Snapshot, change: BeginRestore | AdvanceRestore) -> Snapshot:
     """Apply a step of a restore, and return the resulting snapshot.
 
@@ -94,8 +126,9 @@ def apply_restore(snapshot: Snapshot, change: BeginRestore | AdvanceRestore) -> 
         return snapshot
     if change.step is RestoreStep.COMMIT:
         for other in snapshot.restores.values():
-            if other.stack == restore.stack and other is not restore and not other.is_over:
-                snapshot = _put(snapshot, _entered(other, RestorePhase.ABORTED))
+            if other.stack == restore.stack and other is not restore:
+                ended = other if other.is_over else _entered(other, RestorePhase.ABORTED)
+                snapshot = _put(snapshot, replace(ended, completed={}))
     elif change.step is RestoreStep.CONFIRM_STOP:
         snapshot = _rebind(snapshot, restore)
     return _put(snapshot, _advanced(restore, change))
@@ -103,7 +136,7 @@ def apply_restore(snapshot: Snapshot, change: BeginRestore | AdvanceRestore) -> 
 
 def _begin(snapshot: Snapshot, restore: Restore) -> Snapshot:
     """Add a restore. It ends an upload for the same stack, whose client may be gone."""
-    finished = [key for key, it in snapshot.restores.items() if it.is_over and not it.pending]
+    finished = [key for key, it in snapshot.restores.items() if _is_spent(it)]
     finished.sort(key=lambda it: (snapshot.restores[it].updated_at, it))
     table = {
         key: _entered(other, RestorePhase.ABORTED)
@@ -140,7 +173,8 @@ def _advanced(restore: Restore, change: AdvanceRestore) -> Restore:  # noqa: PLR
             return replace(restore, started_stages=count, updated_at=change.timestamp)
         case RestoreStep.CLEAN:
             # The rest of the record stays, for a client that waits for it.
-            return replace(restore, pending=pending, copies=restore.copies if pending else ())
+            is_needed = pending or restore.completed
+            return replace(restore, pending=pending, copies=restore.copies if is_needed else ())
         case _:
             assert_never(change.step)
 
@@ -148,7 +182,12 @@ def _advanced(restore: Restore, change: AdvanceRestore) -> Restore:  # noqa: PLR
 def _entered(restore: Restore, phase: RestorePhase) -> Restore:
     """Return a restore at the start of a phase in which the node of each copy has work to do."""
     pending = tuple(it.number for it in restore.copies if not it.is_nested)
-    return replace(restore, phase=phase, pending=pending)
+    completed = {} if phase is RestorePhase.ABORTED else restore.completed
+    return replace(restore, phase=phase, pending=pending, completed=completed)
+
+
+def _is_spent(restore: Restore) -> bool:
+    return restore.is_over and not restore.pending and not restore.completed
 
 
 def _put(snapshot: Snapshot, restore: Restore) -> Snapshot:

@@ -248,7 +248,8 @@ def _conflicts(survey: _Survey) -> Iterator[tuple[RestoredCopy, str]]:
 def _new_restore(backend: StoreAndRemote, survey: _Survey) -> Restore:
     key, now = new_id(backend.rng), backend.now()
     suffix = kept_suffix(key, now)
-    return Restore(key, survey.options.stack, survey.copies, survey.plan.stages, suffix, now)
+    stack, plan = survey.options.stack, survey.plan
+    return Restore(key, stack, survey.copies, plan.stages, suffix, now, completed=plan.completed)
 
 
 async def _stage_and_commit(

@@ -155,11 +155,13 @@ def update_change(
     has_rollout = body is None and not spec.mode.is_job  # nothing would complete a job's status
     may_deploy = body is not None and (is_edit or _is_from_stack_file(body, spec))
     follows = follows_firewall(service, spec, may_deploy=may_deploy)
+    is_same_work = (spec.task, spec.replicas) == (service.spec.task, service.spec.replicas)
     changed = replace(
         service,
         spec=spec,
         previous_spec=(keeps_target and service.previous_spec) or service.spec,
         rebalance=None,
+        starts_completed=service.starts_completed and is_same_work,
         update_status=_requested_rollback(now) if has_rollout else None,
         meta=replace(service.meta, updated_at=now),
         follows_firewall=snapshot.level >= HOST_FIREWALLS.level and follows,

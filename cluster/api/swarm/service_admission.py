@@ -17,6 +17,7 @@ from cluster.api.admission.ineffective_settings import check_effects
 from cluster.api.admission.moved_tags import check_moved_tag
 from cluster.api.admission.port_checks import check_addresses_are_kept
 from cluster.api.admission.renamed_services import check_renamed, with_deployment
+from cluster.api.admission.restored_tasks import COMPLETED_WARNING, starts_completed
 from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -68,6 +69,8 @@ class ServiceRequest:
     """
     is_image_requested: bool = False
     """Whether the user asks for the spec's image, although the request is no edit."""
+    follows_image: bool = False
+    """Whether its stack file has a one-off task run for each new image."""
     committed: Snapshot | None = None
     """In a trial, the state before its first step."""
 
@@ -144,12 +147,19 @@ class Admission:
         # A volume may have been restored or used elsewhere since the nodes answered.
         unclaimed = unclaimed_volumes(granted.spec, latest)
         bindings = [it for it in self.bindings if it.binding.volume in unclaimed]
+        warnings = self.warnings + login_warnings
+        # A trial does not know the digests of builds, so it assumes that each task runs.
+        is_created = isinstance(self.request.subject, Service) and self.request.committed is None
+        follows_image = self.request.follows_image
+        if is_created and starts_completed(granted.spec, latest, follows_image=follows_image):
+            granted = replace(granted, starts_completed=True)
+            warnings.append(COMPLETED_WARNING.format(granted.spec.name))
         secrets: list[RelabelFile] = []
         # A rollback undoes a whole update, which the next deployment may repeat with a fix.
         if not self.request.is_rollback:
             secrets = retired_secrets.retire_by_path(latest, granted, self.now)
         changes: list[Change] = [*bindings, *secrets, replace(change, service=granted)]
-        return changes, self.warnings + login_warnings
+        return changes, warnings
 
 
 async def admit_service(

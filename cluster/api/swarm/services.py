@@ -60,7 +60,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.local_image import digest_of
 from cluster.model.problems import by_object
 from cluster.model.service import Service
-from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
+from cluster.model.stack.release import FOLLOWS_IMAGE_HEADER, NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.state.changes import DeleteService
 from cluster.state.local_images import has_grant
 from cluster.state.released_vips import release_time
@@ -186,6 +186,7 @@ async def _admit(
         listed_at=None if _is_edit(request) else _LISTED_AT.of(request).get(request.task),
         is_edit=_is_edit(request) or (is_old_client and not peers),
         is_image_requested=request.headers.get(NEW_IMAGE_HEADER) == "true" or is_old_client,
+        follows_image=request.headers.get(FOLLOWS_IMAGE_HEADER) == "true",
         images=await read_local_names(backend.images),
     )
     snapshot = await fresh_snapshot(backend)

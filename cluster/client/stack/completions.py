@@ -62,17 +62,18 @@ class Completions:
             self.one_off_tasks.add(name)
 
     def with_fixed_image(self) -> frozenset[str]:
-        """Return the completed one-off tasks that do not follow their tags.
+        """Return the completed one-off tasks that do not follow their tags."""
+        return frozenset(it for it in self.one_off_tasks if not self.follows_image(it))
+
+    def follows_image(self, name: str) -> bool:
+        """Return whether a service, if it is a one-off task, runs for each new image.
 
         One that a service of its tag depends on is a migration, and needs that service's version.
         """
-        definitions = self._stack.definitions["service"]
-        return frozenset(
-            name
-            for name in self.one_off_tasks
-            if pull_policy(definitions[name]) is not PullPolicy.ALWAYS
-            and not is_needed(self._stack, name)
-        )
+        stack = self._stack
+        if name in awaited_jobs(stack.dependencies) or is_needed(stack, name):
+            return True
+        return pull_policy(stack.definitions["service"][name]) is PullPolicy.ALWAYS
 
     def compared(self, desired: Json) -> Json:
         """Return a spec as the managers compare it with its tasks, to decide on a replacement.

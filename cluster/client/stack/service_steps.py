@@ -15,6 +15,7 @@ from cluster.client.connection.api import Client, segment
 from cluster.client.stack.decision import Decision
 from cluster.client.stack.images.logins import LOGIN_HEADER
 from cluster.client.stack.images.moved_tags import disagreements, kept_tags
+from cluster.client.stack.images.requests import runs_once
 from cluster.client.stack.images.selection import ImageChoice, ImageRequest, is_version_of
 from cluster.client.stack.object_steps import ObjectPlanner
 from cluster.client.stack.observations import Observations
@@ -34,7 +35,7 @@ from cluster.formats.engine_api.spec_differences import differences
 from cluster.formats.engine_api.spec_fields import parent_of
 from cluster.model.container import is_container_image
 from cluster.model.label_names import DEVICES_LABEL
-from cluster.model.stack.release import NEW_IMAGE_HEADER, PEERS_HEADER
+from cluster.model.stack.release import FOLLOWS_IMAGE_HEADER, NEW_IMAGE_HEADER, PEERS_HEADER
 from cluster.model.syntax.text import short_image
 
 _REPLICAS = "Mode.Replicated.Replicas"
@@ -162,6 +163,8 @@ class ServicePlanner:
         existing = self._existing.get(name)
         is_recreated = existing is not None and must_recreate(existing, spec)
         if existing is None:
+            if runs_once(self._specs[name]) and self._completions.follows_image(name):
+                headers[FOLLOWS_IMAGE_HEADER] = "true"
             change = StackChange(StackAction.CREATE, "service", name)
         elif is_recreated:
             change = StackChange(StackAction.UPDATE, "service", name, (_RECREATED,))

@@ -67,6 +67,8 @@ class RestorePlan:
     """The numbers of the copies that a deployed service mounts."""
     stages: tuple[tuple[str, ...], ...] = field(compare=False)
     notes: tuple[str, ...] = field(compare=False)
+    completed: dict[str, str] = field(compare=False)
+    """See `Restore.completed`."""
 
 
 def plan_restore(
@@ -102,6 +104,7 @@ def plan_restore(
     unmounted = (it for it in copies if it.is_host_path and it.number not in mounted)
     images = dict(_images(snapshot, copies, members, manifest))
     stages = stop_stages(members, depends_on_of(snapshot, stack)) if copies else []
+    completed = {names.service(it.name): it.image for it in manifest.services if it.has_completed}
     return RestorePlan(
         copies,
         images,
@@ -113,6 +116,7 @@ def plan_restore(
             *_version_notes(manifest, names, members, images),
             *_image_notes(manifest, options, names, members),
         ),
+        {name: image for name, image in completed.items() if copies and name not in members},
     )
 
 

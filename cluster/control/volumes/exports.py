@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from posixpath import normpath
 
+from cluster.control.progress.convergence import convergence_of
+from cluster.control.slots import has_succeeded
 from cluster.formats.volumes.stack_archive import (
     STREAMS_MAX,
     ExportedReplica,
@@ -27,6 +29,7 @@ from cluster.model.labels import NODE_BOUND_LABEL
 from cluster.model.local_image import digest_of
 from cluster.model.node import Node, NodeState, Role, go_architecture, node_name
 from cluster.model.service import Service
+from cluster.model.stack.purpose import Purpose
 from cluster.model.task import TaskState
 from cluster.model.templates import expand, is_template
 from cluster.model.volume import (
@@ -97,7 +100,7 @@ def plan_export(snapshot: Snapshot, stack: str, exclusions: Collection[str]) -> 
     _refuse({name: cause for name, cause in obstacles.items() if name not in unwanted})
     if len(copies) > STREAMS_MAX:
         raise FailedPreconditionError(f"the stack has over {STREAMS_MAX} volumes, the limit")
-    exported = tuple(_service(it, bindings) for _, it in sorted(services.items()))
+    exported = tuple(_service(snapshot, it, bindings) for _, it in sorted(services.items()))
     local = {it.image for it in exported if _is_local(snapshot, services[it.name], it.image)}
     unwanted_images = {it for it in local if {it, it.partition("@")[0]} & unwanted}
     return ExportPlan(
@@ -251,13 +254,23 @@ def _refuse(obstacles: Mapping[str, str]) -> None:
         )
 
 
-def _service(service: Service, bindings: Collection[VolumeBinding]) -> ExportedService:
+def _service(
+    snapshot: Snapshot, service: Service, bindings: Collection[VolumeBinding]
+) -> ExportedService:
     """Describe a service. One that was updated while it was stopped keeps the image of its data."""
     name, task = service.spec.name, service.spec.task
     own = sorted((it.slot, it.image) for it in bindings if it.service == name and it.image)
     images = [image for _, image in own]
     image = images[0] if images and task.image not in images else task.image
-    return ExportedService(name, image, tuple(task.placement.constraints))
+    constraints = tuple(task.placement.constraints)
+    return ExportedService(name, image, constraints, _has_completed(snapshot, service))
+
+
+def _has_completed(snapshot: Snapshot, service: Service) -> bool:
+    """Return whether all replicas of a one-off task have succeeded with its current spec."""
+    progress = convergence_of(service, snapshot, frozenset())
+    is_done = has_succeeded(snapshot, service) and 0 < progress.desired <= progress.working
+    return service.spec.purpose is Purpose.ONE_OFF and is_done
 
 
 def _is_local(snapshot: Snapshot, service: Service, image: str) -> bool:

@@ -86,6 +86,8 @@ class ExportedService(msgspec.Struct, frozen=True):
     """The image that has written its data, with its digest if it has one."""
     constraints: tuple[_Text, ...] = ()
     """Its placement constraints."""
+    has_completed: bool = False
+    """Whether it is a one-off task that has done its work on the data."""
 
 
 class StackManifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -64,7 +64,10 @@ def places(world, manifest=SHOP, stack="shop", **options):
 
 def begin(world, manifest=SHOP, stack="shop", key="r"):
     made = plan(world, manifest, stack)
-    world.apply([BeginRestore(Restore(key, stack, made.copies, made.stages, "old", world.now))])
+    restore = Restore(
+        key, stack, made.copies, made.stages, "old", world.now, completed=made.completed
+    )
+    world.apply([BeginRestore(restore)])
 
 
 def commit(world, manifest=SHOP, stack="shop", key="r"):

@@ -1,0 +1,40 @@
+"""Keeps the first deployment after a restore from repeating one-off tasks (pure).
+
+A seed that had completed before the export could overwrite the restored data.
+Source: `docs/design/restores.md`.
+"""
+
+from cluster.formats.images.reference import is_same_tag
+from cluster.model.label_names import PULL_POLICY_LABEL, STACK_LABEL
+from cluster.model.local_image import digest_of
+from cluster.model.service import ServiceSpec
+from cluster.model.stack.purpose import Purpose
+from cluster.state.restores import completed_image
+from cluster.state.snapshot import Snapshot
+
+COMPLETED_WARNING = (
+    "it does not run, because it had completed on the restored data. To run it, use "
+    "`hivewire service update --force {}`"
+)
+
+
+def starts_completed(spec: ServiceSpec, snapshot: Snapshot, *, follows_image: bool) -> bool:
+    """Return whether a new service has already done its work on its stack's restored data.
+
+    Args:
+        spec: The service's spec.
+        snapshot: The state before its creation.
+        follows_image: Whether its client says that it runs for each new image, as a migration does.
+    """
+    if spec.purpose is not Purpose.ONE_OFF or spec.is_scheduled:
+        return False
+    old = completed_image(snapshot, spec.labels.get(STACK_LABEL, ""), spec.name)
+    if old is None:
+        return False
+    new = spec.task.image
+    if old == new or (digest_of(old) and digest_of(old) == digest_of(new)):
+        return True
+    if follows_image or spec.labels.get(PULL_POLICY_LABEL) == "always":
+        return False
+    # Another cluster builds another digest from the same source, and another stack another name.
+    return spec.task.is_image_local or is_same_tag(old, new)
