@@ -90,12 +90,12 @@ def completed_image(snapshot: Snapshot, stack: str, service: str) -> str | None:
 
 def without_completion(restores: Mapping[str, Restore], service: str) -> dict[str, Restore]:
     """Return the restores after the creation of a service, whose own tasks count from then on."""
-    return {
-        key: replace(it, completed={k: v for k, v in it.completed.items() if k != service})
-        if service in it.completed
-        else it
-        for key, it in restores.items()
-    }
+
+    def without_service(restore: Restore) -> Restore:
+        others = {name: image for name, image in restore.completed.items() if name != service}
+        return replace(restore, completed=others)
+
+    return {key: without_service(it) for key, it in restores.items()}
 
 
 def without_released_data(snapshot: Snapshot) -> dict[str, Restore]:
@@ -106,8 +106,8 @@ def without_released_data(snapshot: Snapshot) -> dict[str, Restore]:
         return restore.is_over and all(it.is_released for owners in bindings for it in owners)
 
     return {
-        key: replace(it, completed={}) if it.completed and is_released(it) else it
-        for key, it in snapshot.restores.items()
+        key: replace(restore, completed={}) if is_released(restore) else restore
+        for key, restore in snapshot.restores.items()
     }
 
 
