@@ -24,8 +24,8 @@ async def main(directory, script, *groups):
     try:
         await runtime.prepare(task)
         await runtime.start(task, None)
-        async for line in each_line(runtime.logs("task", follow=True, tail=None, since_ns=0)):
-            print(line.data.decode(), end="")
+        async for lines in runtime.logs("task", follow=True, tail=None, since_ns=0):
+            print(b"".join(line.data for line in lines).decode(), end="")
     finally:
         await runtime.remove("task")
         await runtime.close()
