@@ -86,6 +86,7 @@ FIRST_ROUNDS: list[tuple[list[Fault], float]] = [
 """Fixed rounds that cover every fault type, with durations in seconds. The first leader is m1."""
 
 pytestmark = [
+    pytest.mark.promise("linearizable"),
     requires(LOCAL_CLUSTER, program("nft"), program("cc")),
     pytest.mark.timeout(600 + 60 * MINUTES),
 ]

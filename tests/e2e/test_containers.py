@@ -139,6 +139,7 @@ def hivewire(layout: Layout, *arguments: str) -> list[str]:
     return [sys.executable, "-m", "cluster.cli.main", "-H", host, *arguments]
 
 
+@pytest.mark.promise("complete-output")
 def test_service_run_sends_all_output_to_its_caller_only(layout: Layout, tmp_path: Path) -> None:
     manager = Docker(layout, 0, tmp_path)
     command = hivewire(layout, "service", "run", "-i", "web", "sh", "-c", "seq 100000; cat; exit 3")

@@ -26,7 +26,11 @@ from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.support.recovery import assert_recovered
 from tests.support.state_files import DAMAGES, put_back, replaceable, unclassified
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.promise("damaged-state"),
+    requires(CLUSTER_CONTAINERS, DOCKER),
+    pytest.mark.slow,
+]
 VICTIM = "m3"
 SCRIPT = "trap exit TERM; echo start >>/data/log; echo hello; sleep 900 & wait"
 ON_VICTIM = f"--constraint node.hostname=={VICTIM}"

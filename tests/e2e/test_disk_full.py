@@ -26,7 +26,11 @@ from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import LOCAL_CLUSTER, NAMESPACES, requires
 from tests.support.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER, NAMESPACES), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.promise("full-disk"),
+    requires(LOCAL_CLUSTER, NAMESPACES),
+    pytest.mark.slow,
+]
 DISK_MB = 24
 REPLICAS = 4
 
@@ -155,6 +159,7 @@ def test_manager_keeps_working_while_a_task_fills_a_volume(single_manager: Layou
     assert shutil.disk_usage(root).free > 32 << 20
 
 
+@pytest.mark.promise("node-shares")
 def test_task_that_fills_its_layer_is_evicted(single_manager: Layout) -> None:
     api, root = lab.api_of(single_manager, "m1"), single_manager.directory / "m1"
     create_service(api, "innocent", "head -c 1M /dev/zero >/tmp/small")

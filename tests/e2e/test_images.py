@@ -12,7 +12,13 @@ from tests.e2e.docker_cli import Docker
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow, pytest.mark.shared_cluster]
+pytestmark = [
+    pytest.mark.promise("image-available"),
+    pytest.mark.promise("pinned-image"),
+    requires(CLUSTER_CONTAINERS, DOCKER),
+    pytest.mark.slow,
+    pytest.mark.shared_cluster,
+]
 
 
 def image_of(docker: Docker, service: str) -> str:

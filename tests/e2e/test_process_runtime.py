@@ -41,6 +41,7 @@ from tests.support.logs import each_line
 from tests.support.prerequisites import CGROUPS, NAMESPACES, OTHER_USERS, require, requires
 from tests.unit.dataplane.dns.names import names_of
 
+pytestmark = pytest.mark.promise("task-isolation")
 _numbers = itertools.count(1)
 ROOT = Path(__file__).parents[2]
 DAEMON = """\
@@ -309,6 +310,7 @@ async def test_signals_are_not_ignored_by_inheritance(runtime: SupervisedRuntime
     )
 
 
+@pytest.mark.promise("private-data-root")
 async def test_task_sees_its_environment_hostname_and_secrets(
     tmp_path: Path, runtime: SupervisedRuntime
 ) -> None:
@@ -548,6 +550,7 @@ async def test_unprivileged_task_can_bind_port_80(
     assert await run(runtime, task, namespace) == (Exit(0), [])
 
 
+@pytest.mark.promise("node-shares")
 async def test_pids_limit_stops_fork_bomb(runtime: SupervisedRuntime) -> None:
     require(CGROUPS)
     text = "for i in $(seq 40); do sleep 9 & done; wait"
@@ -567,6 +570,7 @@ async def test_task_runs_as_requested_user_if_mapped(runtime: SupervisedRuntime)
     assert "Permission denied" in lines[-1]
 
 
+@pytest.mark.promise("node-shares")
 async def test_oom_kill_is_reported(runtime: SupervisedRuntime) -> None:
     require(CGROUPS)
     text = "head -c 200000000 /dev/zero | tail > /dev/null; exit 9"

@@ -13,7 +13,11 @@ from tests.e2e.lab import wait_until
 from tests.support import live_files
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER, DOCKER), pytest.mark.shared_cluster]
+pytestmark = [
+    pytest.mark.promise("secret-storage"),
+    requires(LOCAL_CLUSTER, DOCKER),
+    pytest.mark.shared_cluster,
+]
 IS_ROOT = os.geteuid() == 0
 QUICK = ("--update-monitor", "500ms", "--stop-grace-period", "500ms")
 DATA = "never-on-a-disk"

@@ -65,6 +65,7 @@ def load(layout: Layout) -> Generator[list[str]]:
         client.result()
 
 
+@pytest.mark.promise("graceful-stop")
 def test_slow_requests_finish_in_an_update_a_scale_down_and_a_removal(
     docker: Docker, layout: Layout
 ) -> None:

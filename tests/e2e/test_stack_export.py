@@ -18,7 +18,11 @@ from tests.e2e.node_control import hivewire
 from tests.support.image_archives import docker_entries, text_layer
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS), pytest.mark.shared_cluster]
+pytestmark = [
+    pytest.mark.promise("volume-export"),
+    requires(CLUSTER_CONTAINERS),
+    pytest.mark.shared_cluster,
+]
 
 FILES = """
 import pathlib, socket

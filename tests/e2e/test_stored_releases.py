@@ -24,7 +24,7 @@ from tests.support.clusters.base import HIVEWIRE
 from tests.support.clusters.local import LocalCluster, LocalHost
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER)
+pytestmark = [pytest.mark.promise("stored-formats"), requires(LOCAL_CLUSTER)]
 SERVICES = {"shop_db", "shop_cache", "shop_web", "shop_migrate"}
 NAMESPACE_FILE = "node.netns"
 """A file in each data root that belongs to the host of a local cluster, not to its daemon."""

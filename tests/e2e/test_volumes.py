@@ -19,7 +19,11 @@ from tests.e2e.node_control import hivewire, stopped
 from tests.support import live_files
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
-pytestmark = requires(CLUSTER_CONTAINERS)
+pytestmark = [
+    pytest.mark.promise("bound-replica"),
+    pytest.mark.promise("single-writer"),
+    requires(CLUSTER_CONTAINERS),
+]
 SCRIPT = (
     "trap 'sleep 0.3; echo stop >>/data/log; exit' TERM; echo start >>/data/log; sleep 600 & wait"
 )

@@ -105,6 +105,7 @@ def flush_flows(filters: Sequence[ConntrackFilter]) -> None:
         resets.flush_flows(channel, filters)
 
 
+@pytest.mark.promise("failover")
 @pytest.mark.parametrize("delete", [flush_flows, resets.reset_flows])
 def test_only_the_selected_entries_are_deleted(
     tmp_path: Path, delete: Callable[[Sequence[ConntrackFilter]], None]

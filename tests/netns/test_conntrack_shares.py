@@ -22,6 +22,8 @@ from tests.netns.lab import Lab, connection, lab
 from tests.netns.node import SMALL_CONNTRACK
 from tests.netns.world import Replica, World, lan6, underlay
 
+pytestmark = pytest.mark.promise("node-shares")
+
 GREEDY, HONEST = Replica("greedy", 1, 11), Replica("honest", 1, 12)
 PORT = 7000
 TIMEOUT_S = 20

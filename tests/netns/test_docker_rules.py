@@ -139,6 +139,7 @@ async def test_ports_stay_open_after_a_reload_that_briefly_lifts_the_policy(site
     check(site, BESIDE_CONTAINER)
 
 
+@pytest.mark.promise("docker-networks")
 @pytest.mark.parametrize("chain", ["DOCKER-USER", "FORWARD"])
 async def test_operators_later_drop_applies_to_tasks(site: Lab, chain: str) -> None:
     iptables(site, DOCKER_29)

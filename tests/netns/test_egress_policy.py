@@ -56,6 +56,7 @@ from tests.netns.guest_site import guest, in_namespace
 from tests.netns.lab import ping
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
 
+pytestmark = pytest.mark.promise("egress-policy")
 __all__ = ["guest", "site"]
 SECRET = b"secret"
 ETH_P_IP = 0x0800
@@ -113,6 +114,7 @@ async def test_grant_needs_the_mark_root_and_the_current_names(site: Site) -> No
     assert not site.is_open(address)
 
 
+@pytest.mark.promise("node-shares")
 async def test_full_sets_open_nothing_and_affect_no_other_task(site: Site) -> None:
     await site.apply(API)
     address = PUBLIC[0]
@@ -125,6 +127,7 @@ async def test_full_sets_open_nothing_and_affect_no_other_task(site: Site) -> No
     assert site.is_open(address, task=PEER)
 
 
+@pytest.mark.promise("revocation")
 @BOTH_FAMILIES
 async def test_changes_keep_listed_connections_and_end_others(site: Site, address: Address) -> None:
     await site.apply(None)
@@ -329,6 +332,7 @@ def is_dropped(site: Site, address: Address, task: Replica = TASK) -> bool:
         return client.connect_ex((str(address), PORT)) == errno.EAGAIN
 
 
+@pytest.mark.promise("egress-outage")
 @BOTH_FAMILIES
 @pytest.mark.parametrize("nat_priority", [50, 100])
 async def test_firewall_reload_keeps_connections_and_opens_nothing(
@@ -369,6 +373,7 @@ async def test_firewall_reload_does_not_revive_a_denied_flow(site: Site, address
             assert not select.select([server], [], [], QUIET_S)[0]
 
 
+@pytest.mark.promise("egress-outage")
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["new policy", "new driver"])
 async def test_task_reaches_nothing_while_only_its_table_is_missing(
     site: Site, *, is_restarted: bool

@@ -55,7 +55,7 @@ from tests.netns.world import (
 )
 from tests.support.prerequisites import TUN, requires
 
-pytestmark = NEEDS_TUNNELS
+pytestmark = [pytest.mark.promise("encryption"), NEEDS_TUNNELS]
 WITH_INGRESS = replace(WORLD, is_ingress_encrypted=True)
 _INITIATION_BYTES = 148
 
@@ -274,6 +274,7 @@ async def test_wireguard_is_removed_with_last_encrypted_network(three: Lab) -> N
         assert not wireguard_path(node.directory / "netns").exists()
 
 
+@pytest.mark.promise("outage-reported")
 @requires(TUN)
 async def test_sidecar_of_a_node_that_keeps_exiting_is_a_failure(short_path: Path) -> None:
     async with make_lab(short_path, nodes=1) as made, asyncio.TaskGroup() as group:

@@ -19,6 +19,7 @@ from dataplane.floating.election import STEP_S, Fitness
 from dataplane.kernel import netns
 from dataplane.kernel.host import uplink
 
+pytestmark = pytest.mark.promise("floating-address")
 ADDRESSES = (ip_address("198.18.0.50"), ip_address("2001:db8::50"))
 STEPS_MAX = 200
 

@@ -66,9 +66,12 @@ from tests.netns.packets import PORT, datagram, send_raw
 from tests.netns.world import PUBLISHED, underlay
 from tests.support.prerequisites import program, requires
 
+pytestmark = pytest.mark.promise("default-deny")
 __all__ = ["site"]
 
 
+@pytest.mark.promise("https-backends")
+@pytest.mark.promise("egress-policy")
 async def test_only_listed_sources_reach_each_destination(site: Lab) -> None:
     await join(site)
     check(site, DESTINATIONS)
@@ -86,6 +89,7 @@ async def test_only_listed_sources_reach_each_destination(site: Lab) -> None:
     check(site, DESTINATIONS)
 
 
+@pytest.mark.promise("https-backends")
 async def test_backend_connections_outlast_a_drain_but_not_an_exclusion(site: Lab) -> None:
     await join(site)
     with contextlib.ExitStack() as stack:
@@ -121,6 +125,7 @@ async def test_backend_connections_outlast_a_drain_but_not_an_exclusion(site: La
             server.recv(1)
 
 
+@pytest.mark.promise("https-backends")
 async def test_local_user_cannot_take_over_the_ports_of_a_reset_connection(site: Lab) -> None:
     await join(site)
     node = site.nodes[1].namespace
@@ -210,6 +215,7 @@ async def test_forged_sources_open_no_path(site: Lab) -> None:
     assert received == [b"control", b"control"]
 
 
+@pytest.mark.promise("firewall-flush")
 @pytest.mark.parametrize(
     "enabled",
     [(), ("ip_forward",), ("conf/eth0/forwarding", "conf/eth1/forwarding")],

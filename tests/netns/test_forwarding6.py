@@ -44,6 +44,7 @@ from tests.netns.packets import PORT
 from tests.netns.world import CLIENT, PUBLISHED, lan6
 from tests.support.prerequisites import LEGACY_IPTABLES, program, requires
 
+pytestmark = pytest.mark.promise("default-deny")
 __all__ = ["site", "site6"]
 
 
@@ -173,6 +174,7 @@ def advertise(place: Path, device: str, lifetime_s: int) -> None:
     netns.run_in_namespace(place, send)
 
 
+@pytest.mark.promise("network-isolation")
 async def test_default_route_from_router_advertisement_is_kept_and_refreshed(site6: Lab) -> None:
     node = site6.nodes[1]
 

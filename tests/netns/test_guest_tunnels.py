@@ -131,6 +131,7 @@ async def test_restarted_daemon_keeps_the_tunnel_and_revokes_peers_without_the_k
     await restarted.apply(NodePlan())
 
 
+@pytest.mark.promise("outage-reported")
 async def test_sidecar_of_a_guest_that_keeps_exiting_is_a_failure(rig: Rig) -> None:
     tunnels = rig.controller(KEY)
     await tunnels.apply(plan(GUEST_KEY))

@@ -20,6 +20,7 @@ from tests.netns.lab import Lab, count, tcp_request
 from tests.netns.packets import PORT, datagram, ipv6_interfaces, send, send_raw
 from tests.netns.world import CLIENT, PUBLISHED, SUBNET, TCP_PORT, VIP, underlay
 
+pytestmark = pytest.mark.promise("guests")
 __all__ = ["guest"]
 
 
@@ -64,6 +65,7 @@ async def test_guest_uses_the_vip_and_egress_only_with_its_own_address(
             assert await received(bound) == (b"honest", str(source))
 
 
+@pytest.mark.promise("node-shares")
 async def test_forged_arp_requests_do_not_fill_the_neighbor_table(three: Lab, guest: Path) -> None:
     """All namespaces of a host share the size limit of that table."""
 

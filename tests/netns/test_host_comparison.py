@@ -92,6 +92,7 @@ def succeeds(workload: Callable[[Call], None], call: Call) -> bool:
     return True
 
 
+@pytest.mark.promise("host-reach")
 @pytest.mark.parametrize("conditions", CONDITIONS.values(), ids=list(CONDITIONS))
 async def test_task_reaches_and_serves_whatever_its_host_does(
     tmp_path: Path, conditions: Conditions

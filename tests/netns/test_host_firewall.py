@@ -86,6 +86,7 @@ async def seen_clients(place: Path, address: Address) -> set[str]:
     return {(await it(place, address, PUBLISHED))[1] for it in (tcp_request, udp_request)}
 
 
+@pytest.mark.promise("host-firewall")
 @pytest.mark.parametrize("firewall", FIREWALLS)
 async def test_only_allowed_clients_connect_even_without_a_daemon(
     three: Lab, firewall: str

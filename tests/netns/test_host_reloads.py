@@ -35,6 +35,7 @@ from tests.netns.forwarding_site import (
 from tests.netns.lab import Lab
 from tests.netns.world import VNI, Replica, underlay
 
+pytestmark = pytest.mark.promise("firewall-flush")
 __all__ = ["site"]
 SECRET = b"plaintext"
 ETH_P_IP = 0x0800
@@ -55,6 +56,7 @@ def send_unseen(site: Lab, ends: list[socket.socket]) -> None:
             assert SECRET not in capture.recv(1500)
 
 
+@pytest.mark.promise("https-backends")
 @pytest.mark.parametrize(
     ("backend", "source", "number", "damage"),
     [

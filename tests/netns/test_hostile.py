@@ -31,6 +31,7 @@ from tests.netns.lab import Lab
 from tests.netns.packets import PORT, datagram, encapsulate, ipv6_interfaces, send, send_raw
 from tests.netns.world import CLIENT, VNI, Replica, World, underlay
 
+pytestmark = pytest.mark.promise("network-isolation")
 VICTIM = Replica("victim", 2, 12)
 HOSTILE = Replica("hostile", 1, 11)
 WORLD = World(3, (VICTIM, HOSTILE), (VICTIM,))

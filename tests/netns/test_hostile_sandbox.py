@@ -170,6 +170,7 @@ async def test_large_table_of_a_writable_sandbox_is_written_and_repaired(one: La
     assert "@vips" in shell(one.sandbox(HOSTILE), f"nft list chain ip {TABLE} output_nat")
 
 
+@pytest.mark.promise("net-admin")
 @pytest.mark.parametrize("table", [TABLE, "other"])
 async def test_driver_survives_a_set_that_crashes_libnftables(one: Lab, table: str) -> None:
     node = one.nodes[1]
@@ -186,6 +187,7 @@ async def test_driver_survives_a_set_that_crashes_libnftables(one: Lab, table: s
         assert ports(one) == (1, 1)
 
 
+@pytest.mark.promise("net-admin")
 async def test_sandbox_that_blocks_its_new_policy_is_disconnected(one: Lab) -> None:
     """The task hides its devices, and makes its socket the only one that may change the table."""
     await one.nodes[1].apply(plan_of(BEFORE, OPEN))
@@ -201,6 +203,7 @@ async def test_sandbox_that_blocks_its_new_policy_is_disconnected(one: Lab) -> N
     assert ports(one) == (3, 3)
 
 
+@pytest.mark.promise("net-admin")
 async def test_renamed_interface_is_disconnected_from_its_network(one: Lab) -> None:
     plan = plan_of(BEFORE)
     await one.nodes[1].apply(plan)
@@ -250,6 +253,7 @@ def test_revocation_does_not_fail_the_sandbox_of_a_busy_server(
     netns.run_in_namespace(place, revoke)
 
 
+@pytest.mark.promise("node-shares")
 async def test_sandbox_with_too_many_routes_fails_alone(one: Lab) -> None:
     await one.nodes[1].apply(plan_of(BEFORE, OPEN))
     await one.nodes[1].kill()
@@ -259,6 +263,7 @@ async def test_sandbox_with_too_many_routes_fails_alone(one: Lab) -> None:
     assert ports(one) == (2, 2)  # its policy cannot be verified
 
 
+@pytest.mark.promise("node-shares")
 async def test_repairs_are_limited_for_each_sandbox(one: Lab) -> None:
     node, plan = one.nodes[1], BEFORE.plan(1)
     await node.apply(plan)
@@ -308,6 +313,7 @@ async def test_vpn_client_keeps_its_own_default_route(one: Lab, *, is_dual_stack
     assert "eth1" in shell(place, "ip route show default")
 
 
+@pytest.mark.promise("node-shares")
 def test_flood_of_notifications_implicates_only_its_sandbox(place: Path, tmp_path: Path) -> None:
     def watch() -> None:
         with contextlib.closing(DriftWatcher(tmp_path)) as watcher:
@@ -422,6 +428,7 @@ for descriptor in range(20):
     run_compromised(place, monkeypatch, code)
 
 
+@pytest.mark.promise("net-admin")
 def test_helper_is_confined(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run_compromised(place, monkeypatch, ESCAPES)
 
@@ -475,6 +482,7 @@ def random_objects(rng: random.Random) -> list[tuple[int, bytes]]:
     ]
 
 
+@pytest.mark.promise("net-admin")
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 20))]
 )

@@ -24,7 +24,7 @@ from tests.netns.encrypted_overlay import SECRET, WEB, enable_encryption, wire
 from tests.netns.lab import Lab, connection, count, lab, tcp_request
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, VIP, WIREGUARD_PORT, World, underlay
 
-pytestmark = NEEDS_TUNNELS
+pytestmark = [pytest.mark.promise("encryption"), NEEDS_TUNNELS]
 _IPV6, _UDP, _FRAGMENT = b"\x86\xdd", 17, 44
 
 

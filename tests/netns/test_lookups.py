@@ -24,6 +24,7 @@ from tests.system.dns_comparison.cases import LARGE, NAME, QUICK, Case, generate
 from tests.system.dns_comparison.host import TASK_WAIT_S, Host, host, looking_up
 from tests.system.dns_comparison.resolver import DOMAIN, Resolver
 
+pytestmark = pytest.mark.promise("host-lookups")
 __all__ = ["host", "site"]
 
 

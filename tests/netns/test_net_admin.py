@@ -27,7 +27,7 @@ from tests.support.logs import each_line
 from tests.support.prerequisites import CONTAINERS, TUN, program, requires
 from tests.unit.runtime.harness import Harness
 
-pytestmark = requires(CONTAINERS, TUN, program("nft"))
+pytestmark = [pytest.mark.promise("net-admin"), requires(CONTAINERS, TUN, program("nft"))]
 
 ONE, TWO = Replica("one", 1, 11), Replica("two", 1, 12)
 OPTIONS = ContainerOptions(capabilities_added=(NET_ADMIN,))

@@ -22,6 +22,8 @@ from tests.netns.lab import Lab, connection, lab, udp_request
 from tests.netns.world import CLIENT, PUBLISHED, UDP_PORT, Replica, World, lan6, underlay
 from tests.support.prerequisites import LEGACY_IPTABLES, program, requires
 
+pytestmark = pytest.mark.promise("node-ports")
+
 SERVER, HOSTILE, NEIGHBOR = Replica("a", 2, 12), Replica("h", 1, 11), Replica("n", 2, 13)
 EPHEMERAL = range(32768, 61000)
 HIGH, LATE, HOSTS, FREE, PEER_PORT, GOSSIP = 40_000, 40_001, 41_641, 45_000, 7000, 17_946
@@ -359,6 +361,7 @@ async def test_task_cannot_reply_to_the_vxlan_port_of_a_node(site: Site) -> None
         tunnel.recv(1)
 
 
+@pytest.mark.promise("default-deny")
 async def test_cluster_ports_are_closed_to_tasks_on_all_nodes(site: Site) -> None:
     nodes, task = site.lab.nodes, site.lab.sandbox(HOSTILE)
     shell(nodes[1].namespace, "ip address add 198.18.0.201/24 dev eth0")

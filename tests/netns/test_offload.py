@@ -103,6 +103,7 @@ async def test_flow_counters_include_offloaded_connections(site: Site) -> None:
         assert f"{peer} . tcp . {TCP_PORT} counter packets {count} " in records
 
 
+@pytest.mark.promise("revocation")
 async def test_egress_policy_ends_an_open_connection_at_once(site: Site) -> None:
     denied, other = await site.open("outbound"), await site.open("local")
     await site.node.apply(with_egress_policy("192.0.2.0/24"))
@@ -119,6 +120,7 @@ async def test_task_with_an_egress_policy_is_never_offloaded(site: Site) -> None
     assert allowed.port not in site.offloaded_ports(1)
 
 
+@pytest.mark.promise("revocation")
 async def test_port_restriction_ends_open_connections_at_once(site: Site) -> None:
     connections = [await site.open(path) for path in ("local", "remote")]
     other = await site.open("outbound")
@@ -141,6 +143,7 @@ async def test_client_that_only_reads_is_reset_when_the_replicas_node_fails(site
         connection.client.recv(1)
 
 
+@pytest.mark.promise("revocation")
 @pytest.mark.parametrize(
     "ban",
     [
@@ -172,6 +175,7 @@ async def test_ban_applies_at_once_if_the_host_has_a_chain_for_forwarded_packets
         assert not connection.delivers()
 
 
+@pytest.mark.promise("revocation")
 async def test_ban_applies_at_once_without_the_daemon(site: Site) -> None:
     connection = await site.open("local")
     await site.node.kill()

@@ -20,7 +20,7 @@ from tests.netns.lab import Lab, connection, lab, tcp_request, udp_client, udp_r
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, lan6, underlay
 from tests.support.deadlines import PROMPT_S
 
-pytestmark = NEEDS_TUNNELS
+pytestmark = [pytest.mark.promise("own-name"), NEEDS_TUNNELS]
 SERVER, PEER = Replica("a", 1, 11), Replica("b", 2, 12)
 WORLD = World(2, (SERVER, PEER), (SERVER,))
 OUTSIDE = underlay(CLIENT)

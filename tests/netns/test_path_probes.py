@@ -20,6 +20,7 @@ from tests.netns.encrypted_overlay import enable_encryption
 from tests.netns.lab import Lab, lab
 from tests.netns.world import TCP_PORT, WIREGUARD_PORT, Replica, World, underlay
 
+pytestmark = pytest.mark.promise("failover")
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12))
 WORLD = World(2, WEB, WEB, ports=((Protocol.TCP, PROBE_PORT, TCP_PORT),))
 """Publishes the port of the probes, which must not lead them to a task."""

@@ -24,6 +24,8 @@ from tests.netns.wire import encode_plan
 from tests.netns.world import PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, underlay
 from tests.support.deadlines import PROMPT_S
 
+pytestmark = pytest.mark.promise("access-policy")
+
 IPV6_FREEBIND = 78
 BROADCAST, LLDP = "ff:ff:ff:ff:ff:ff", "01:80:c2:00:00:0e"
 
@@ -148,6 +150,7 @@ def send_frame(place: Path, source: str, destination: str, kind: int, payload: b
         raw.sendto(header + payload, ("eth0", 0))
 
 
+@pytest.mark.promise("node-shares")
 async def test_task_cannot_forge_addresses_unless_it_is_exempt(tmp_path: Path) -> None:
     own, victim, target = (endpoint_mac(it.address) for it in (OTHER, API, DB))
     forged = datagram(API.address, DB.address, b"forged")

@@ -23,6 +23,8 @@ from tests.netns.packets import datagram, send
 from tests.netns.wire import encode_plan
 from tests.netns.world import CLIENT, PUBLISHED, TCP_PORT, UDP_PORT, Replica, World, lan6, underlay
 
+pytestmark = pytest.mark.promise("restricted-ports")
+
 WEB, FOREIGN = Replica("web", 2, 12), Replica("foreign", 1, 11)
 WORLD = World(3, (WEB, FOREIGN), (WEB,))
 LOOPBACK = IPv4Address("127.0.0.1")
@@ -179,6 +181,7 @@ async def test_host_program_keeps_the_port_at_other_addresses(
             pass
 
 
+@pytest.mark.promise("host-firewall")
 @pytest.mark.parametrize("backends", [(WEB,), ()], ids=["served", "no backends"])
 async def test_host_program_keeps_only_its_own_address(
     three: Lab, backends: tuple[Replica, ...]

@@ -357,6 +357,7 @@ def test_open_ports_lists_only_listening_sockets(place: Path) -> None:
         assert open_ports(place) == {("tcp", 80), ("udp", 53)}
 
 
+@pytest.mark.promise("node-shares")
 def test_task_cannot_make_the_daemon_read_all_its_sockets(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,8 @@ from tests.support.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import request
 from tests.unit.dataplane.proxy.site import client_context
 
+pytestmark = pytest.mark.promise("https-backends")
+
 CLIENT, IMPOSTOR = "198.18.0.100", str(PROXY_SUBNET[7])
 ROUTE = ProxyRoute("app.test", BACKENDS, ProtocolMode.HTTP, APP.digest, has_private_peer=True)
 

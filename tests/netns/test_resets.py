@@ -17,6 +17,8 @@ from tests.netns.proxy_process import HTTPS, NODES, https_proxy
 from tests.netns.world import NETWORK, PUBLISHED, TCP_PORT, UDP_PORT, VIP, Replica, World, underlay
 from tests.support.prerequisites import SOCKET_DESTROY, require
 
+pytestmark = pytest.mark.promise("failover")
+
 CLIENT, SURVIVOR, VICTIM = Replica("client", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13)
 HEALTHY = World(3, (CLIENT, SURVIVOR, VICTIM), (VICTIM,))
 AVOIDING = replace(HEALTHY, backends=(SURVIVOR,)).plan(1)

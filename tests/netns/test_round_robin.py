@@ -21,6 +21,7 @@ from tests.netns.world import (
     underlay,
 )
 
+pytestmark = pytest.mark.promise("balancing")
 SERVERS = tuple(Replica(f"server{n}", 1, 10 + n) for n in range(7))
 CLIENTS = tuple(Replica(f"client{n}", 1, 30 + n) for n in range(16))
 OTHERS = tuple(Replica(f"other{n}", 1, 60 + n) for n in range(6))

@@ -7,6 +7,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from dataplane.addressing import Address
 from dataplane.dual_stack import SubnetPair
 from dataplane.kernel import netns
@@ -59,6 +61,7 @@ async def transfer_on_each_path(made: Lab) -> None:
         await transfer(made.client, underlay(entry), PUBLISHED)
 
 
+@pytest.mark.promise("host-reach")
 async def test_running_tasks_adapt_to_nat_and_keep_their_connections(short_path: Path) -> None:
     async with lab(short_path, nodes=2) as made:
         world = await enable_encryption(made, replace(WORLD, is_dual_stack=True))

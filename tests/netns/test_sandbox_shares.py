@@ -26,6 +26,8 @@ from tests.netns.lab import Lab, lab
 from tests.netns.world import SUBNET, SUBNET6, Replica, World
 from tests.unit.polling import wait_until
 
+pytestmark = pytest.mark.promise("node-shares")
+
 GREEDY, HONEST = Replica("greedy", 1, 11), Replica("honest", 1, 12)
 SHARE, CONNTRACK_LIMIT, PORT = 20, 100, 7000
 CALLERS = tuple(Replica(f"caller{it}", 2, 20 + it) for it in range(2 * SHARE))

@@ -156,6 +156,7 @@ async def test_connection_is_refused_when_replica_does_not_listen(three: Lab) ->
             await udp_count(three.client, entry, PUBLISHED, 1)
 
 
+@pytest.mark.promise("failover")
 async def test_connection_is_retried_on_another_replica_when_unanswered(
     three: Lab,
 ) -> None:
@@ -339,6 +340,7 @@ async def test_ingress_works_on_minimal_kernel(tmp_path: Path) -> None:
         assert answers == ({"a": 15, "b": 15}, {"198.18.0.100"})
 
 
+@pytest.mark.promise("balancing")
 async def test_client_keeps_its_replica_through_every_node(three: Lab) -> None:
     clients = [underlay(number) for number in range(101, 131)]
     commands = "".join(f"address add {client}/24 dev eth0\n" for client in clients)

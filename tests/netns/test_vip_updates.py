@@ -61,6 +61,7 @@ def transact(transactions: tuple[bytes, ...]) -> None:
             channel.transact(transaction)
 
 
+@pytest.mark.promise("incremental-work")
 @given(st.lists(services(), min_size=1, max_size=4))
 @example([serving(0, 1, 3, 2), serving(2, 0, 1)])
 @example([serving(1100, *[2] * 40)])  # several messages for a map, and several transactions
@@ -137,6 +138,7 @@ def test_rejected_transaction_is_an_error(tmp_path: Path) -> None:
         netns.delete_namespace(place)
 
 
+@pytest.mark.promise("balancing")
 async def test_round_robin_continues_while_other_services_change(tmp_path: Path) -> None:
     web = tuple(Replica(name, 1, 11 + number) for number, name in enumerate("abc"))
     plan, answers = World(1, web, web).plan(1), list[str]()

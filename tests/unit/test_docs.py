@@ -188,12 +188,6 @@ def test_prose_is_wrapped() -> None:
     assert_no_page_has(long_lines)
 
 
-def test_every_decision_is_listed_under_one_subsystem() -> None:
-    directory = CHECKOUT / "docs/decisions"
-    listed = re.findall(r"^\d{4}-.*", (directory / "index.md").read_text(), re.MULTILINE)
-    assert sorted(listed) == sorted(path.stem for path in directory.glob("0*.md"))
-
-
 def test_only_stale_citations_are_reported() -> None:
     text = """
         `test_prose_is_wrapped`, `test_docs.py`, `test_gone`, `test_gone.py`

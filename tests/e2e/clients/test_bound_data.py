@@ -14,7 +14,11 @@ from tests.support.clusters.local import LocalCluster, LocalHost
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 from tests.support.remedies import printed_commands
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.shared_cluster]
+pytestmark = [
+    pytest.mark.promise("data-stays-mounted"),
+    requires(CLUSTER_CONTAINERS, DOCKER),
+    pytest.mark.shared_cluster,
+]
 DATABASE = {"image": "test/volume", "command": "sleep 1000", "stop_grace_period": "0s"}
 """Its image has `VOLUME /data`."""
 

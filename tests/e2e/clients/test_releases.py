@@ -33,6 +33,7 @@ def running_images(docker: Docker, *services: str) -> list[str]:
     return sorted(line.split(",")[1] for line in lines if line.startswith("Running"))
 
 
+@pytest.mark.promise("image-available")
 def test_stack_returns_to_a_local_image_that_only_a_release_keeps(
     docker: Docker, layout: Layout, tmp_path: Path
 ) -> None:

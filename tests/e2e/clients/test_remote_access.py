@@ -123,6 +123,7 @@ def test_port_forward_reaches_task_loopback(laptop: Laptop) -> None:
     assert "no process is listening on port 81" in output
 
 
+@pytest.mark.promise("exec-cleanup")
 def test_exec_is_killed_when_client_disconnects(laptop: Laptop) -> None:
     laptop("""
         coproc { exec docker exec web.1 sh -c 'echo; exec sleep 999'; }

@@ -14,7 +14,7 @@ from cluster.formats.local_cluster import Layout, LocalNode
 from tests.e2e.lab import api_of, daemon_of, leader, local_cluster, short_directory, wait_until
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
+pytestmark = [pytest.mark.promise("deployment-order"), requires(LOCAL_CLUSTER), pytest.mark.slow]
 STACK = """
 services:
   migrate:

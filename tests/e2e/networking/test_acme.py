@@ -22,6 +22,7 @@ from tests.e2e.pebble import running_pebble
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 
 pytestmark = [
+    pytest.mark.promise("acme-orders"),
     requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
     pytest.mark.slow,
 ]

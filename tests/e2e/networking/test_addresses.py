@@ -29,7 +29,7 @@ from tests.support.clusters.local import LocalCluster
 from tests.support.prerequisites import LOCAL_CLUSTER, TUN, requires
 from tests.support.recovery import assert_recovered
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
+pytestmark = [pytest.mark.promise("changed-address"), requires(LOCAL_CLUSTER), pytest.mark.slow]
 
 
 @contextmanager
@@ -122,6 +122,7 @@ def test_encrypted_cluster_recovers_when_running_nodes_change_address() -> None:
         assert {node.id for node in api.nodes().values()} == identities
 
 
+@pytest.mark.promise("nat")
 @requires(TUN)  # a new cluster is encrypted
 def test_manager_runs_tasks_without_reaching_its_advertised_address() -> None:
     with local_cluster(short_directory(), managers=1, workers=0) as layout:

@@ -14,7 +14,7 @@ from tests.e2e.networking.guests import Place, attach, hivewire, new_namespace, 
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
+pytestmark = [pytest.mark.promise("guests"), requires(LOCAL_CLUSTER), pytest.mark.slow]
 MANAGER, WORKER = "m1", "w1"
 SUBNET, GATEWAY = "10.77.0.0/24", "10.77.0.1"
 

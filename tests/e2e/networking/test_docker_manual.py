@@ -22,7 +22,11 @@ from tests.e2e.lab import api_of, delayed_replacement, wait_until
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, requires
 
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER), pytest.mark.slow]
+pytestmark = [
+    pytest.mark.promise("docker-networks"),
+    requires(CLUSTER_CONTAINERS, DOCKER),
+    pytest.mark.slow,
+]
 FETCH = "timeout 5 wget -qO-"
 FIRST_SUBNET = '[{"Subnet":"192.168.10.0/25"'
 

@@ -18,7 +18,7 @@ from tests.e2e.networking.guests import Place
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
+pytestmark = [pytest.mark.promise("egress-policy"), requires(LOCAL_CLUSTER), pytest.mark.slow]
 NAME, PUBLIC, PUBLIC6 = "api.example.com", "93.184.0.1", "2606:2800::1"
 
 INTERNET = """
@@ -218,6 +218,7 @@ def test_label_applies_to_running_tasks_and_to_their_commands(site: Site) -> Non
     assert connect(PUBLIC) == "refused\n"
 
 
+@pytest.mark.promise("egress-outage")
 def test_rotating_addresses_are_reachable_without_the_daemon(site: Site) -> None:
     task = site.create("client", {"hivewire.egress": f"{NAME}:443"})
     pid = lab.process_of(lambda line: line.startswith(b"sleep"), f".{task}\0".encode())

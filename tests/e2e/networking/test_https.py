@@ -23,7 +23,7 @@ from tests.e2e.networking.https_client import exchange
 from tests.support.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.unit.dataplane.proxy.authority import authority
 
-pytestmark = requires(LOCAL_CLUSTER)
+pytestmark = [pytest.mark.promise("secret-storage"), requires(LOCAL_CLUSTER)]
 NAME = "app.example.com"
 IMPOSTOR = """
 import contextlib, ipaddress, os, socket, sys
@@ -96,6 +96,7 @@ def run_on_host_network(api: Api, script: str, *arguments: object) -> str:
     return api.call("GET", f"{path}/logs?stdout=1&stderr=1").decode().strip()
 
 
+@pytest.mark.promise("https-backends")
 def test_https_hostname_is_served_on_every_node(layout: Layout) -> None:
     api = Api(layout.socket(layout.nodes[0]))
     pair = authority().issue(NAME)

@@ -22,7 +22,7 @@ from tests.e2e.networking.guests import attach, new_namespace
 from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER)
+pytestmark = [pytest.mark.promise("network-isolation"), requires(LOCAL_CLUSTER)]
 NETWORKS = ("red", "blue")
 FIRST_NAME_S_MAX = 4.0
 """Limit for the first lookup of an unknown name. The cluster's gateway refuses the query."""
@@ -165,6 +165,7 @@ def test_lookups_of_unknown_names_fail_quickly(
     assert "Traceback" not in logs
 
 
+@pytest.mark.promise("access-policy")
 def test_policy_admits_only_listed_services(layout: Layout) -> None:
     api = Api(layout.socket(layout.nodes[0]))
     lab.create_web(api, replicas=2, port=0, name="db", network="green")
@@ -237,6 +238,7 @@ def test_dual_stack_networks_are_isolated_and_restricted_in_both_families(layout
     assert not any(reached.values())
 
 
+@pytest.mark.promise("guests")
 def test_guest_reaches_only_its_own_network(
     layout: Layout, addresses: dict[str, list[str]]
 ) -> None:
@@ -315,6 +317,7 @@ sys.exit(not is_own)
 """
 
 
+@pytest.mark.promise("own-name")
 @pytest.mark.parametrize(("mode", "host"), [("vip", "self-vip"), ("dnsrr", "nickname")])
 def test_health_check_reaches_its_own_task_by_name(layout: Layout, mode: str, host: str) -> None:
     api, name = Api(layout.socket(layout.nodes[0])), f"self-{mode}"

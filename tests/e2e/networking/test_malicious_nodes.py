@@ -25,7 +25,7 @@ from tests.e2e.lab import (
 )
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER)
+pytestmark = [pytest.mark.promise("signed-records"), requires(LOCAL_CLUSTER)]
 PORT = 8080
 REPLICAS = 3
 WATCHED_S = 2.0

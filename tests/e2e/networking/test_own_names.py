@@ -13,7 +13,7 @@ from deploy.demo.api import Api
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = requires(LOCAL_CLUSTER)
+pytestmark = [pytest.mark.promise("own-name"), requires(LOCAL_CLUSTER)]
 PYTHON = [sys.executable, "-I", "-S", "-c"]
 PORT = 8172
 ANY_ADDRESS = ""

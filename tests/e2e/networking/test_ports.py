@@ -22,7 +22,7 @@ from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.support.prerequisites import LOCAL_CLUSTER, requires
 
-pytestmark = [requires(LOCAL_CLUSTER), pytest.mark.slow]
+pytestmark = [pytest.mark.promise("daemon-shares"), requires(LOCAL_CLUSTER), pytest.mark.slow]
 CONNECTIONS = 2000
 GROWTH_MB_MAX = 48
 """Allowed growth of the daemon's memory: 128 handshakes of 200 KB, plus asyncio's buffers."""

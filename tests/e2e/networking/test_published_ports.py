@@ -27,7 +27,7 @@ from tests.e2e.networking.port_clients import (
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
-pytestmark = requires(LOCAL_CLUSTER, program("ip"))
+pytestmark = [pytest.mark.promise("restricted-ports"), requires(LOCAL_CLUSTER, program("ip"))]
 NAME = "app.example.com"
 FRIEND, STRANGER = UNDERLAY_CLIENTS[:2]
 FRIEND6, STRANGER6 = "2001:db8::a", "2001:db8::b"

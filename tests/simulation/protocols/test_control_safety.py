@@ -17,6 +17,7 @@ SEARCH_SEEDS_MAX = 200
 """Seed limit for the tests that search for a particular event."""
 
 
+@pytest.mark.promise("single-writer")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_databases_lose_no_rows_and_never_overlap_under_random_faults(seed: int) -> None:
     scenario = Scenario(seed)

@@ -21,6 +21,7 @@ from dataplane.floating.election import (
 from dataplane.floating.packets import Beacon, Claim
 from tests.support.seeds import simulation_seeds
 
+pytestmark = pytest.mark.promise("floating-address")
 ADDRESS = IPv4Address("192.0.2.50")
 FAILOVER_S = 1.5
 SEEDS = simulation_seeds(8)

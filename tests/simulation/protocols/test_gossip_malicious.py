@@ -8,6 +8,7 @@ from gossip.messages import NODES, MemberState, Suspect
 from tests.simulation.protocols.gossip_attacker import NAME, SCOPE, World
 from tests.simulation.protocols.gossip_network import SEEDS, size
 
+pytestmark = pytest.mark.promise("gossip-identity")
 _ATTACKS = 60
 
 

@@ -9,6 +9,8 @@ from gossip.notes import NotesByNode
 from tests.simulation.protocols.gossip_attacker import NAME, Attacker, AttackerNetwork
 from tests.simulation.protocols.gossip_network import SEEDS, SimNetwork, decrypt_packet
 
+pytestmark = pytest.mark.promise("graceful-stop")
+
 
 def show(net: SimNetwork, sender: str, notes: NotesByNode) -> None:
     net.do(sender, lambda it: it.set_notes(notes, now=net.now))
@@ -151,6 +153,7 @@ def test_changes_wait_for_a_dead_member() -> None:
     assert net.run(10, lambda: (seen(net), seen(net, "b")) == (b"", b"2"))
 
 
+@pytest.mark.promise("daemon-shares")
 def test_note_flood_is_bounded_and_does_not_affect_other_members() -> None:
     net, attacker = attacked()
     delivered = watch(net)

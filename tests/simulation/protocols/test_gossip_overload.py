@@ -49,6 +49,7 @@ def _pings_to(net: SimNetwork, name: str) -> Counter[str]:
     return pings
 
 
+@pytest.mark.promise("no-false-failure")
 @_sizes
 def test_shared_starvation_declares_no_node_dead(nodes: int) -> None:
     net = _formed(nodes)
@@ -61,6 +62,7 @@ def test_shared_starvation_declares_no_node_dead(nodes: int) -> None:
     assert not net.avoided
 
 
+@pytest.mark.promise("no-false-failure")
 @_sizes
 def test_cluster_calms_down_after_a_third_was_starved(nodes: int) -> None:
     net = _formed(nodes)
@@ -99,6 +101,7 @@ def test_handshakes_back_off_in_a_starved_cold_start(nodes: int) -> None:
     assert not net.deaths
 
 
+@pytest.mark.promise("no-false-failure")
 def test_false_report_dies_out() -> None:
     """Without host checks, each node has its answer before the next copy of the report arrives."""
     world = World(1, size=8)
@@ -112,6 +115,7 @@ def test_false_report_dies_out() -> None:
     assert max(node.protocol.counters.suspicions for node in world.honest) == 1
 
 
+@pytest.mark.promise("failover")
 @pytest.mark.parametrize("nodes", [12, 36])
 def test_briefly_stalled_node_keeps_its_traffic_and_gets_few_pings(nodes: int) -> None:
     net = _formed(nodes)

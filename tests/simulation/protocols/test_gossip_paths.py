@@ -12,6 +12,7 @@ from gossip.views import AddressChanged, Event, MemberChanged
 from tests.simulation.protocols.gossip_attacker import NAME, Attacker, AttackerNetwork
 from tests.simulation.protocols.gossip_network import SEEDS, Node, SimNetwork, decrypt_packet
 
+pytestmark = pytest.mark.promise("gossip-identity")
 VICTIM = "n0"
 LAN, NEW_PORT, NEW_HOST = ("192.168.1.9", 7946), ("10.0.0.0", 1024), ("198.51.100.2", 1024)
 SECOND_SOCKET = ("203.0.113.66", 6666)

@@ -12,6 +12,7 @@ from tests.simulation.protocols.gossip_simulator.scenarios import cluster
 from tests.support.seeds import seeds
 
 
+@pytest.mark.promise("failover")
 @pytest.mark.parametrize("seed", seeds(30))
 def test_all_nodes_notice_a_power_cut_within_three_seconds(seed: int) -> None:
     net = cluster(5, seed=seed, config=GossipConfig.lan())
@@ -40,6 +41,7 @@ def test_member_is_responsive_again_after_one_ack() -> None:
     assert not any(unresponsive(net, node.name) for node in net.up)
 
 
+@pytest.mark.promise("gossip-identity")
 @pytest.mark.parametrize("seed", seeds(3))
 @pytest.mark.parametrize("do_hosts_accept", [False, True])
 def test_false_suspect_messages_make_no_member_unresponsive(
@@ -68,6 +70,7 @@ def test_power_cut_is_noticed_when_clocks_disagree(seed: int) -> None:
     assert net.run(9, lambda: all(unresponsive(net, node.name) == {"n1"} for node in net.up))
 
 
+@pytest.mark.promise("gossip-identity")
 def test_false_confirmations_do_not_hide_a_power_cut() -> None:
     """The other nodes get enough reports, but only ones that the target has already seen."""
     world = World(1, size=16)

@@ -6,6 +6,7 @@ import pytest
 from tests.simulation.protocols.raft_world import CONFIG, SimNode, World
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.promise("durable-writes")
 FRAME_STEPS = 8
 """Number of disk operations to test, covering several frames of one append and one sync each."""
 REWRITE_STEPS = 14

@@ -11,6 +11,7 @@ from cluster.consensus.members import NO_OP
 from tests.simulation.protocols.raft_world import SimNode, World
 from tests.support.seeds import simulation_seeds
 
+pytestmark = [pytest.mark.promise("durable-writes"), pytest.mark.promise("stable-leader")]
 SEEDS = simulation_seeds(2)
 CONFIG = RaftConfig()
 LAG_S = (1.0, 10.0)

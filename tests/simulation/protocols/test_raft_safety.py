@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.protocols.raft_world import World
 from tests.support.seeds import simulation_seeds
 
+pytestmark = pytest.mark.promise("durable-writes")
 SEEDS = simulation_seeds(5)
 FAULTS_S = 6.0
 

@@ -82,6 +82,7 @@ class Simulation:
             self.commit([it for it in self.delayed if isinstance(it, SetJobRuns)])
 
 
+@pytest.mark.promise("scheduled-runs")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_due_time_starts_two_runs_and_runs_never_overlap(seed: int) -> None:
     sim = Simulation(seed)

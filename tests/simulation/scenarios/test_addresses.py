@@ -23,6 +23,8 @@ from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import wait_until_ended
 
+pytestmark = pytest.mark.promise("changed-address")
+
 
 def deploy(m1: Host) -> None:
     """Run a global service with a volume on an encrypted network."""

@@ -2,6 +2,8 @@
 
 from functools import partial
 
+import pytest
+
 from tests.e2e.lab import managers, wait_until
 from tests.simulation.scenarios.autolock import KEY, STATE, has_encrypted_keys
 from tests.simulation.scenarios.node_steps import restart
@@ -11,6 +13,8 @@ from tests.support.clusters.scenario import (
     wait_until_served,
 )
 from tests.support.recovery import assert_recovered
+
+pytestmark = pytest.mark.promise("manager-keys")
 
 
 @cluster_scenario(managers=3, workers=0)

@@ -1,5 +1,7 @@
 """A backup is restored on another host with a different address, and the workers reconnect."""
 
+import pytest
+
 from tests.e2e.lab import states, wait_until
 from tests.simulation.scenarios.backups import back_up, join_tokens, preserved_state
 from tests.support.clusters.scenario import (
@@ -9,6 +11,8 @@ from tests.support.clusters.scenario import (
 )
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
+
+pytestmark = pytest.mark.promise("cluster-recovery")
 
 
 @cluster_scenario(managers=1, workers=2)

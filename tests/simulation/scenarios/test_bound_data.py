@@ -14,6 +14,7 @@ from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.support.remedies import Remedy, printed_commands, remedied
 
+pytestmark = pytest.mark.promise("data-stays-mounted")
 MOUNT = "src=data,dst=/data"
 SHARED = "--label hivewire.shared-volumes=true"
 

@@ -14,6 +14,7 @@ from tests.support.clusters.simulated import SimulatedCluster
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import findings, remedied, wait_for_remedy
 
+pytestmark = pytest.mark.promise("same-problems")
 SETTLED_S = 40.0
 
 

@@ -97,6 +97,7 @@ def test_clone_of_the_only_manager_takes_no_worker(lab: AnyLab) -> None:
     check_clone_of_the_leader(lab, managers=1)
 
 
+@pytest.mark.promise("clones")
 @lab_scenario(managers=3, workers=1)
 def test_clone_of_a_manager_takes_no_vote_and_no_worker(lab: AnyLab) -> None:
     check_clone_of_the_leader(lab, managers=3)

@@ -7,6 +7,8 @@ from contextlib import AsyncExitStack
 from http import HTTPStatus
 from itertools import combinations_with_replacement
 
+import pytest
+
 from cluster.state import changes as c
 from cluster.state.snapshot import Snapshot
 from cluster.store.committer import Decision
@@ -18,6 +20,7 @@ from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.specs import service_spec
 from tests.simulation.simulator.world import World
 
+pytestmark = pytest.mark.promise("linearizable")
 SETTLE_S = 0.1
 """Enough for the leader to allocate what a request has created."""
 CREATIONS = 300

@@ -94,6 +94,7 @@ def test_deposed_leader_drops_a_write_that_precedes_all_new_entries(world: World
     assert world.wait_until("the old leader follows", lambda: read(old)) == {"committed"}
 
 
+@pytest.mark.promise("stable-leader")
 @simulated
 def test_deposed_leader_does_not_repeat_its_successors_decision(world: World) -> None:
     """A restart becomes due while the leader hangs. It wakes up before it learns of its defeat."""
@@ -119,6 +120,7 @@ def test_deposed_leader_does_not_repeat_its_successors_decision(world: World) ->
         world.wait_until("the task has stopped", lambda: not worker.runtime.running())
 
 
+@pytest.mark.promise("membership")
 @simulated
 def test_lagging_manager_admits_no_node_with_a_rotated_token(world: World) -> None:
     """The manager receives the request while it is cut off, and commits it after its return."""

@@ -2,12 +2,15 @@
 
 import shutil
 
+import pytest
+
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 
+pytestmark = pytest.mark.promise("bound-replica")
 CREATE = "service create --name db --mount src=data,dst=/data nginx"
 
 

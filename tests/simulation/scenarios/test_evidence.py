@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
@@ -11,6 +13,7 @@ from tests.support.remedies import findings
 GAP = "may have been deleted"
 
 
+@pytest.mark.promise("crash-logs")
 @simulated
 def test_log_of_a_crash_survives_seven_updates(world: World) -> None:
     (m1,) = SimulatedCluster.form(world, managers=1, workers=0).nodes
@@ -30,6 +33,7 @@ def test_log_of_a_crash_survives_seven_updates(world: World) -> None:
     assert GAP not in m1.hivewire(f"service logs --since {world.machines['m1'].now() - 30} web")
 
 
+@pytest.mark.promise("crash-logs")
 @simulated
 def test_log_of_a_crash_survives_a_scale_down(world: World) -> None:
     (m1,) = SimulatedCluster.form(world, managers=1, workers=0).nodes
@@ -56,6 +60,7 @@ def test_log_of_a_crash_survives_a_scale_down(world: World) -> None:
     wait_until("no task is left", lambda: not m1.get("/tasks").items())
 
 
+@pytest.mark.promise("crash-logs")
 @simulated
 def test_service_without_tasks_names_its_gap(world: World) -> None:
     (m1,) = SimulatedCluster.form(world, managers=1, workers=0).nodes

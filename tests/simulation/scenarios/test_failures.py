@@ -136,6 +136,7 @@ def test_cluster_recovers_when_all_daemons_and_tasks_are_killed(cluster: AnyClus
     assert_recovered(cluster)
 
 
+@pytest.mark.promise("full-disk")
 @simulated
 def test_replica_leaves_a_node_that_cannot_save_it(world: World) -> None:
     """The disk fills up after the task has been prepared, and stays full."""

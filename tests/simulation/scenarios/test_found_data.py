@@ -15,6 +15,8 @@ from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
 from tests.support.remedies import printed_commands, wait_for_remedy
 
+pytestmark = pytest.mark.promise("bound-replica")
+
 
 def host_mount(path: Path) -> str:
     return f"--mount type=bind,src={path},dst=/data"
@@ -174,6 +176,7 @@ def test_replicas_that_start_together_do_not_share_a_host_directory(world: World
     m1.wait_running("db", 2)
 
 
+@pytest.mark.promise("single-writer")
 @simulated
 def test_single_replica_on_a_network_share_never_runs_twice(world: World) -> None:
     (path := world.root / "share").mkdir()

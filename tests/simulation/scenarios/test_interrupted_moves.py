@@ -13,6 +13,8 @@ from tests.support.clusters.scenario import (
 )
 from tests.support.recovery import assert_recovered
 
+pytestmark = pytest.mark.promise("volume-move")
+
 
 @lab_scenario(managers=1, workers=1)
 def test_volume_of_a_stopped_service_is_not_deleted(lab: AnyLab) -> None:

@@ -1,11 +1,14 @@
 """The process of a bound replica sees the same hostname, whatever has replaced its task."""
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.scenarios.backups import back_up
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
 
+pytestmark = pytest.mark.promise("bound-replica")
 CREATE = "service create --name db --mount src=data,dst=/data host sleep infinity"
 
 

@@ -5,6 +5,8 @@ import json
 import signal
 import time
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.scenarios.node_steps import is_serving, promote_workers
 from tests.simulation.simulator.launcher import simulated
@@ -70,6 +72,7 @@ def check_planned_restart(lab: AnyLab, node: AnyLabNode, entry: Host) -> None:
     assert_recovered(lab)
 
 
+@pytest.mark.promise("daemon-restart")
 @lab_scenario(managers=1, workers=2)
 def test_planned_restart_keeps_tasks_and_traffic(lab: AnyLab) -> None:
     deploy(lab)
@@ -129,6 +132,7 @@ def test_simultaneous_power_losses_are_not_mistaken_for_overload(world: World) -
     assert sum(len(it.runtime.running()) for it in survivors) == 5
 
 
+@pytest.mark.promise("no-false-failure")
 @lab_scenario(managers=1, workers=2)
 def test_changed_heartbeat_period_marks_no_healthy_node_down(lab: AnyLab) -> None:
     m1, before = lab["m1"], deploy(lab)
@@ -182,6 +186,7 @@ def test_replicas_stay_spread_when_workers_boot_late(lab: AnyLab) -> None:
     assert_recovered(lab)
 
 
+@pytest.mark.promise("partial-cluster")
 @lab_scenario(managers=1, workers=2)
 def test_stack_is_removed_and_replica_replaced_while_a_node_is_down(lab: AnyLab) -> None:
     deploy(lab)
@@ -233,6 +238,7 @@ def test_late_node_keeps_its_task_after_a_loss_of_quorum(lab: AnyLab) -> None:
     assert_recovered(lab)
 
 
+@pytest.mark.promise("no-false-failure")
 @simulated
 def test_leader_that_is_cut_off_after_a_stall_releases_its_nodes(world: World) -> None:
     """The stall extends its timeouts, but the next leader knows nothing of that."""

@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from tests.e2e.lab import managers, wait_until
 from tests.simulation.scenarios.backups import join_tokens, preserved_state, running_tasks
 from tests.simulation.simulator.launcher import simulated
@@ -13,6 +15,7 @@ from tests.support.clusters.scenario import (
 from tests.support.deadlines import PROMPT_S
 from tests.support.recovery import assert_recovered
 
+pytestmark = [pytest.mark.promise("cluster-recovery"), pytest.mark.promise("no-quorum")]
 FORCE = "swarm init --force-new-cluster"
 
 

@@ -7,6 +7,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 import aiohttp
+import pytest
 
 from cluster.api.backend.starting import START_WAIT_S
 from cluster.api.http.errors import NOT_A_MANAGER
@@ -211,6 +212,7 @@ def test_shutdown_ends_with_the_membership(world: World) -> None:
     m1.wait_running("web", 1)
 
 
+@pytest.mark.promise("manager-keys")
 @simulated
 def test_ca_rotation_fails_no_open_request(world: World) -> None:
     """The links are slow, so each manager has an open request when it drops the old root."""

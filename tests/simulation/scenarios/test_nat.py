@@ -70,6 +70,7 @@ def tunnel_hosts(machine: Machine) -> set[str]:
     return {host for host, _ in machine.driver.endpoints.values()}
 
 
+@pytest.mark.promise("nat")
 @simulated
 def test_sites_use_their_lans_and_follow_a_new_public_address(world: World) -> None:
     m1, c2 = in_cloud(world, "m1", 11), in_cloud(world, "c2", 12)
@@ -171,6 +172,7 @@ def test_host_that_has_rejoined_answers_only_for_its_new_node(world: World) -> N
     assert [it.index for it in m1.driver.plan.peers] == [3]
 
 
+@pytest.mark.promise("gossip-identity")
 @pytest.mark.remedy("nat-blocked")
 @simulated
 def test_nodes_that_nat_separates_are_named_and_never_use_their_relay(world: World) -> None:
@@ -225,6 +227,7 @@ def test_worker_of_an_unencrypted_cluster_cannot_move_behind_nat(world: World) -
     assert "supports only encrypted networks" in output
 
 
+@pytest.mark.promise("gossip-identity")
 @simulated
 def test_copied_and_replayed_packets_move_no_address(world: World) -> None:
     m1 = world.add_machine("m1")

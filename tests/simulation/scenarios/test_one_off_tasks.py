@@ -50,6 +50,7 @@ class Shop:
         return self.m1.get(f"/services/shop_{name}").get("Spec")
 
 
+@pytest.mark.promise("server-exit")
 @simulated
 def test_release_that_prints_its_usage_fails_and_is_rolled_back(world: World) -> None:
     shop = Shop(world)
@@ -65,6 +66,7 @@ def test_release_that_prints_its_usage_fails_and_is_rolled_back(world: World) ->
     assert shop.states("api")[-1] == "running"
 
 
+@pytest.mark.promise("server-exit")
 @simulated
 def test_release_that_prints_its_usage_does_not_replace_all_replicas(world: World) -> None:
     shop = Shop(world)
@@ -110,6 +112,7 @@ def test_server_that_has_exited_before_is_rolled_back(world: World) -> None:
     assert "RELEASE=bad" not in json.dumps(shop.spec("api"))
 
 
+@pytest.mark.promise("server-exit")
 @simulated
 def test_stopped_database_is_not_healthy_whatever_its_restart_condition(world: World) -> None:
     shop = Shop(world)
@@ -127,6 +130,7 @@ def test_stopped_database_is_not_healthy_whatever_its_restart_condition(world: W
         shop.m1.hivewire("service rm shop_db")
 
 
+@pytest.mark.promise("completed-once")
 @simulated
 def test_undeclared_seed_fails_each_deployment_but_runs_once(world: World) -> None:
     shop = Shop(world)

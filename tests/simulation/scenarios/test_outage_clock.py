@@ -13,6 +13,7 @@ from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
 from tests.support.remedies import remedied
 
+pytestmark = pytest.mark.promise("outage-reported")
 PORT = 8080
 CREATE = f"service create -d --name web -p {PORT}:80"
 FORCE = "service update -d --force web"

@@ -3,6 +3,8 @@
 import json
 from contextlib import ExitStack
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.scenarios.problem_reports import (
     assert_named,
@@ -75,6 +77,7 @@ def test_node_that_is_down_is_named(lab: AnyLab) -> None:
     assert_recovered(lab)
 
 
+@pytest.mark.promise("full-disk")
 @lab_scenario(managers=1, workers=1)
 def test_node_gets_no_new_replicas_under_disk_pressure(lab: AnyLab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
@@ -113,6 +116,7 @@ def test_node_gets_no_new_replicas_under_disk_pressure(lab: AnyLab) -> None:
     m1.wait_running("pinned", 1)
 
 
+@pytest.mark.promise("partial-cluster")
 @lab_scenario(managers=1, workers=1)
 def test_service_logs_name_the_tasks_of_a_dead_node(lab: AnyLab) -> None:
     m1 = lab["m1"]

@@ -201,6 +201,7 @@ def test_frozen_result_yields_to_a_current_one_and_is_shown_as_stale(world: Worl
         assert db.responders() == {new}
 
 
+@pytest.mark.promise("same-problems")
 @simulated
 def test_primary_that_is_reported_as_lost_is_not_counted_as_ready(world: World) -> None:
     db = Database(world, workers=2)

@@ -16,6 +16,7 @@ from tests.support.clusters.scenario import (
 )
 from tests.support.deadlines import PROMPT_S
 
+pytestmark = pytest.mark.promise("membership")
 REPLICAS = 4
 MANAGERS = ("m1", "m2", "m3")
 WATCHED_S = 3.0

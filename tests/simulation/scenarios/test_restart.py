@@ -1,5 +1,7 @@
 """Tasks restart without the managers. One of the two managers alone has no quorum."""
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.scenarios.crashing_services import PORTS, crash, deploy, wait_for_traffic
 from tests.support.clusters.scenario import (
@@ -7,6 +9,8 @@ from tests.support.clusters.scenario import (
     lab_scenario,
 )
 from tests.support.recovery import assert_recovered
+
+pytestmark = pytest.mark.promise("no-quorum")
 
 
 @lab_scenario(managers=2, workers=1)

@@ -1,5 +1,7 @@
 """A restore does not undo the revocations, volume moves and allocations since its backup."""
 
+import pytest
+
 from tests.e2e.lab import states, wait_until
 from tests.simulation.scenarios.backups import (
     back_up,
@@ -13,6 +15,8 @@ from tests.simulation.simulator.random_faults.workloads.specs import Pace
 from tests.simulation.simulator.specs import service_spec
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster, SimulatedNode
+
+pytestmark = pytest.mark.promise("recovered-revocations")
 
 
 def add_user(cluster: SimulatedCluster, name: str, directory: str = "") -> None:

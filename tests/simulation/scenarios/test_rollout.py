@@ -1,5 +1,7 @@
 """Drains, rebalances and updates."""
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.scenarios.rollouts import CREATE, UPDATE, wait_for_update
 from tests.support.clusters.base import Host
@@ -14,6 +16,7 @@ def running_on(manager: Host, service: str) -> list[str]:
     return sorted(it.node for it in manager.tasks(service) if it.state == "running")
 
 
+@pytest.mark.promise("task-moves")
 @lab_scenario(managers=1, workers=2)
 def test_drain_and_rebalance_fail_no_request(lab: AnyLab) -> None:
     check_drain_and_rebalance(lab, "start-first", 8080)
@@ -51,6 +54,7 @@ def test_update_completes_in_a_full_subnet(lab: AnyLab) -> None:
     wait_for_update(m1, "full", "completed")
 
 
+@pytest.mark.promise("graceful-stop")
 @lab_scenario(managers=1, workers=0)
 def test_stop_delay_keeps_the_old_task_until_its_service_is_removed(lab: AnyLab) -> None:
     m1 = lab["m1"]

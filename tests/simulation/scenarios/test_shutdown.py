@@ -23,6 +23,7 @@ def placement(manager: Host, service: str, count: int) -> list[str]:
     return sorted(task.node for task in manager.wait_running(service, count))
 
 
+@pytest.mark.promise("orderly-shutdown")
 @pytest.mark.slow
 @lab_scenario(managers=3, workers=0)
 def test_replicas_run_and_are_spread_after_all_nodes_reboot(lab: AnyLab) -> None:
@@ -48,6 +49,7 @@ def check_cold_start(lab: AnyLab, *steps: Callable[[], None]) -> None:
     assert_recovered(lab)
 
 
+@pytest.mark.promise("orderly-shutdown")
 @lab_scenario(managers=3, workers=0)
 def test_last_replicas_move_before_their_node_stops(lab: AnyLab) -> None:
     deploy(lab["m1"])
@@ -80,6 +82,7 @@ def test_last_replicas_move_although_the_manager_responds_late(world: World) -> 
         assert "w1" not in placement(m1, "web", 2)
 
 
+@pytest.mark.promise("orderly-shutdown")
 @pytest.mark.slow
 @lab_scenario(managers=3, workers=0)
 def test_leader_hands_over_and_rejoins_when_host_stays_up(lab: AnyLab) -> None:

@@ -5,6 +5,8 @@ import time
 from collections.abc import Mapping
 from random import Random
 
+import pytest
+
 from cluster.state.released_vips import QUARANTINE_S
 from dataplane.dns.zone import VIP_TTL_S, Reply
 from tests.simulation.simulator.launcher import simulated
@@ -13,6 +15,7 @@ from tests.support.clusters.simulated import SimulatedCluster
 from tests.unit.dataplane.dns.names import names_of, received
 from tests.unit.dataplane.dns.sample_plan import question
 
+pytestmark = pytest.mark.promise("service-names")
 BOTH = {"networks": ["default", "proxy"]}
 SHARED = {"networks": ["proxy"]}
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
 from cluster.model.label_names import STACK_LABEL
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
@@ -13,6 +15,7 @@ from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.world import World
 from tests.support.clusters.simulated import SimulatedCluster
 
+pytestmark = pytest.mark.promise("no-deletion")
 SERVER: dict[str, object] = {"image": "host", "command": "sleep infinity"}
 GRACE_S = 100
 SLOW_SERVER: dict[str, object] = {

@@ -42,6 +42,7 @@ def join_with_tailscale(world: World, option: str = "") -> None:
     assert findings(m1) == findings(w1) == []
 
 
+@pytest.mark.promise("address-pools")
 @simulated
 def test_host_with_tailscale_joins_and_has_no_problem(world: World) -> None:
     join_with_tailscale(world)

@@ -72,6 +72,7 @@ class Database:
         return self.m1.get("/services/app_db").text("UpdateStatus.State")
 
 
+@pytest.mark.promise("readiness")
 @simulated
 def test_bound_replica_outlives_a_stall_and_serves_only_as_a_last_resort(world: World) -> None:
     db = Database(world)
@@ -109,6 +110,7 @@ def test_hung_bound_replica_is_restarted_by_the_remedy(world: World) -> None:
         remedy.run(db.m1, "service update --force")
 
 
+@pytest.mark.promise("readiness")
 @simulated
 def test_other_task_is_stopped_only_if_it_is_replaced(world: World) -> None:
     db = Database(world)
@@ -137,6 +139,7 @@ def test_last_restart_attempt_is_not_stopped(world: World) -> None:
         db.is_recovering = False
 
 
+@pytest.mark.promise("readiness")
 @simulated
 def test_long_recovery_fails_the_deployment_but_is_not_cut_short(world: World) -> None:
     db = Database(world)
@@ -175,6 +178,7 @@ def test_wrong_check_is_corrected_or_rolled_back(world: World) -> None:
     assert "1/1" in db.m1.hivewire("service ls")
 
 
+@pytest.mark.promise("failed-update")
 @simulated
 def test_repeated_update_does_not_spread_an_unhealthy_release(world: World) -> None:
     db = Database(world)
@@ -209,6 +213,7 @@ def test_stall_after_the_monitoring_period_pauses_instead_of_rolling_back(world:
         db.update("--update-delay 0s")
 
 
+@pytest.mark.promise("failed-update")
 @simulated
 def test_release_that_does_not_listen_replaces_at_most_one_replica(world: World) -> None:
     db = Database(world)

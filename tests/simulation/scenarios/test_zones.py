@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.simulation.simulator.launcher import simulated
 from tests.simulation.simulator.machine import Machine
 from tests.simulation.simulator.specs import service_spec
@@ -27,6 +29,7 @@ def expect_answers(entry: Machine, *hosts: Machine) -> None:
     entry.world.wait_until(f"{entry} uses {', '.join(it.name for it in hosts)}", is_met)
 
 
+@pytest.mark.promise("balancing")
 @simulated
 def test_connections_stay_in_the_zone_that_the_managers_assign(world: World) -> None:
     m1, w1, w2, impostor = world.form_cluster(managers=1, workers=3)

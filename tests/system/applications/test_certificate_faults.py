@@ -16,7 +16,10 @@ from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.support.recovery import assert_recovered
 from tests.support.remedies import wait_for_remedy
 
-pytestmark = requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl")))
+pytestmark = [
+    pytest.mark.promise("acme-orders"),
+    requires(LOCAL_CLUSTER, *map(program, ("pebble", "pebble-challtestsrv", "openssl"))),
+]
 GOOD, LATE, MOVED, OLD = "good.test", "late.test", "moved.test", "old.test"
 PUBLIC = "public.test"
 """The cluster's resolver hides this name."""

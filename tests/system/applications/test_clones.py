@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.simulation.scenarios.clones import errors, sessions_started, wait_until_refused
 from tests.support.prerequisites import program, requires
@@ -11,6 +13,7 @@ from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import running_lab
 
 
+@pytest.mark.promise("clones")
 @requires(program("psql"))
 def test_clone_of_a_database_host_starts_nothing_and_loses_no_row() -> None:
     with running_lab(POSTGRES, workers=1) as lab, running_database(lab) as database:

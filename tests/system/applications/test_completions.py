@@ -3,6 +3,8 @@
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.support import previous_release
 from tests.support.clusters.base import HIVEWIRE, run
@@ -32,6 +34,7 @@ secrets: {key: {file: key}}
 """
 
 
+@pytest.mark.promise("completed-once")
 def test_only_the_server_runs_again(tmp_path: Path) -> None:
     with running_lab(workers=1) as lab:
         m1, w1 = lab.nodes

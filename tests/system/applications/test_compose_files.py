@@ -18,7 +18,7 @@ from tests.e2e.lab import wait_until
 from tests.support.clusters.base import HIVEWIRE, run
 from tests.system.applications.lab import Lab, running_lab
 
-pytestmark = pytest.mark.smoke
+pytestmark = [pytest.mark.promise("data-stays-mounted"), pytest.mark.smoke]
 
 FILES = Path(__file__).parents[2] / "data/compose"
 CHECKS: dict[str, dict[str, str]] = tomllib.loads((FILES / "checks.toml").read_text())

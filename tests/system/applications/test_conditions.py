@@ -27,6 +27,7 @@ def free_bytes(node: Node) -> int:
     return shutil.disk_usage(node.path(node.data_root)).free
 
 
+@pytest.mark.promise("full-disk")
 def test_layers_of_exited_tasks_are_deleted_first(lab: Lab) -> None:
     """Only the running task is large enough for eviction, but it must not be evicted."""
     m1, w1 = lab["m1"], lab["w1"]

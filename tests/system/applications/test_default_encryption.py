@@ -9,7 +9,7 @@ from tests.support.prerequisites import TUN, requires
 from tests.system.applications.capture import captured_frames
 from tests.system.applications.lab import Lab, Node, powered_off_lab
 
-pytestmark = requires(TUN)
+pytestmark = [pytest.mark.promise("encryption"), requires(TUN)]
 CANARY = "password-between-services"
 SERVER = "python3 -m http.server 8000"
 CLIENT = f"sh -c 'while sleep 0.5; do curl -sm 2 http://db:8000/{CANARY} >/dev/null; done'"

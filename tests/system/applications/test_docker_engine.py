@@ -67,6 +67,7 @@ def wait_for_traffic(lab: Lab) -> None:
     assert fetch(w1, task_namespace(lab), f"{m1.address}:9000") == "outside"
 
 
+@pytest.mark.promise("docker-networks")
 @pytest.mark.smoke
 def test_tasks_and_containers_reach_only_published_ports_of_each_other(
     lab: Lab, engine: DockerEngine

@@ -48,6 +48,7 @@ def problems(node: Node) -> list[str]:
     return [it["Text"] for it in findings if it["Severity"] == "error"]
 
 
+@pytest.mark.promise("address-pools")
 @pytest.mark.remedy("doctor/firewall")
 @requires(program("iptables"), program("curl"))
 @pytest.mark.parametrize(

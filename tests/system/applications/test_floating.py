@@ -22,6 +22,8 @@ from tests.system.applications.floating import ADDRESS, has_address, responds, w
 from tests.system.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.system.applications.paths import ServicePath, deploy, wait_until_balanced
 
+pytestmark = pytest.mark.promise("floating-address")
+
 ADDRESS6 = f"{IPV6_PREFIX}50"
 ROUTED = "203.0.113.7"
 HEALTH_PORT = 9324

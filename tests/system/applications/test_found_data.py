@@ -13,6 +13,7 @@ from tests.system.applications.database import SERVICE, STACK_FILE, Database, ob
 from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import Lab, Node, running_lab
 
+pytestmark = pytest.mark.promise("bound-replica")
 DIRECTORY = "/var/opt/pg"
 STORAGE = {"image-volume": [], "host-directory": [f"{DIRECTORY}:/var/lib/postgresql/data"]}
 

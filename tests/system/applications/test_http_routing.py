@@ -26,7 +26,11 @@ from tests.system.applications.http_servers import ECHO, GRPC, GRPC_CLIENT, GRPC
 from tests.system.applications.lab import GATEWAY, IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, running_lab
 from tests.unit.dataplane.proxy.authority import authority
 
-pytestmark = [requires(program("haproxy"), program("curl")), pytest.mark.smoke]
+pytestmark = [
+    pytest.mark.promise("http-routing"),
+    requires(program("haproxy"), program("curl")),
+    pytest.mark.smoke,
+]
 PROTOCOLS = {"--http1.1": "HTTP/1.1", "--http2": "HTTP/2"}
 FORGED = ("-H", "X-Forwarded-For: 6.6.6.6", "-H", "X-Forwarded-Proto: gopher")
 
@@ -128,6 +132,7 @@ def no_failed_request(node: Node) -> Generator[None]:
             client.result()
 
 
+@pytest.mark.promise("routing-changes")
 def test_no_request_fails_when_a_hostname_moves_to_haproxy_and_back(cluster: Cluster) -> None:
     with no_failed_request(cluster.lab["w1"]):
         cluster.create("first", "app.shop.test/first")

@@ -69,6 +69,7 @@ def steal(thief: Node, source: Node, image: str, blob: str) -> str:
     return thief.run(f"cd {ROOT}; {program} steal {source_id} {image} {blob}")
 
 
+@pytest.mark.promise("image-available")
 def test_task_starts_on_new_node_after_uploading_manager_died() -> None:
     with running_lab(managers=3, workers=1) as lab:
         m1, m2, m3, w1 = lab.nodes
@@ -127,6 +128,7 @@ def try_to_run(manager: Node, service: str) -> str:
     return outcome
 
 
+@pytest.mark.promise("image-available")
 def test_private_image_outlives_its_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     with running_lab() as lab:
@@ -184,6 +186,7 @@ def lab() -> Iterator[Lab]:
         yield running
 
 
+@pytest.mark.promise("image-available")
 @pytest.mark.parametrize("verdict", ["reject", "drop"])
 def test_image_comes_from_another_worker_while_registry_is_down(lab: Lab, verdict: str) -> None:
     m1 = lab["m1"]
@@ -197,6 +200,7 @@ def test_image_comes_from_another_worker_while_registry_is_down(lab: Lab, verdic
     m1.docker(f"service rm {verdict}")
 
 
+@pytest.mark.promise("image-access")
 def test_malicious_worker_reads_only_assigned_images(lab: Lab) -> None:
     m1, w1, w2 = lab.nodes
     for name, node in (("secret", w1), ("own", w2)):

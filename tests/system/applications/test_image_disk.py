@@ -1,10 +1,13 @@
 """A real daemon whose image store is on a disk of its own, which hangs."""
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.support.clusters.base import HIVEWIRE
 from tests.support.remedies import wait_for_remedy, wait_until_ended
 from tests.system.applications.lab import require_lab, running_lab
 
+pytestmark = pytest.mark.promise("hung-disk")
 HUNG = "the file system at /run/srv does not respond"
 PENDING = "image store does not respond on 1 node"
 

@@ -20,6 +20,7 @@ from tests.support.clusters.base import run
 from tests.system.applications.images import NGINX, POSTGRES, REDIS
 from tests.system.applications.lab import Lab, Node, running_lab
 
+pytestmark = pytest.mark.promise("data-stays-mounted")
 WEB = replace(NGINX, config={**NGINX.config, "Volumes": {"/uploads": {}}})
 COMPOSE_FILE = """
 name: shop

@@ -27,7 +27,7 @@ from tests.system.applications.lab import IPV6_GATEWAY, IPV6_PREFIX, Lab, Node, 
 from tests.system.applications.task_commands import PYTHON, in_task
 from tests.unit.dataplane.proxy.authority import authority
 
-pytestmark = pytest.mark.smoke
+pytestmark = [pytest.mark.promise("encryption"), pytest.mark.smoke]
 
 PORT = 8080
 WHOAMI = shlex.join(["host", PYTHON, "-ISc", Path(whoami.__file__).read_text(), "80"])

@@ -3,6 +3,8 @@
 import json
 import socket
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.support.prerequisites import program, requires
 from tests.system.applications.lab import GATEWAY, running_lab
@@ -39,6 +41,7 @@ def test_first_failure_of_a_crash_loop_is_kept() -> None:
         assert "run 2." not in output
 
 
+@pytest.mark.promise("log-forwarding")
 @requires(program("journalctl"))
 def test_journald_and_syslog_get_logs_while_the_daemon_is_stopped() -> None:
     with running_lab(workers=0) as lab, socket.create_server((GATEWAY, 514)) as syslog:

@@ -13,6 +13,7 @@ from tests.system.applications.images import ETCD, HAPROXY, NGINX
 from tests.system.applications.lab import Lab, Node, running_lab
 from tests.system.applications.load import get, http_load
 
+pytestmark = pytest.mark.promise("service-names")
 HAPROXY_CONFIG = """
 resolvers cluster
     nameserver node 127.0.0.11:53

@@ -1,4 +1,4 @@
-"""Hostnames behind nginx, set up as in `docs/guides/front-ends.md`, and a listed cloud subnet.
+"""Hostnames behind nginx, set up as in `docs/guides/https.md`, and a listed cloud subnet.
 
 The tests share one cluster and depend on their order.
 """

@@ -89,6 +89,7 @@ def test_login_from_the_internet_sets_a_secure_cookie(lab: Lab, hostname: str) -
     assert IPv4Address(seen["peer"]) in PROXY_SUBNET
 
 
+@pytest.mark.promise("request-balancing")
 def test_no_request_fails_in_scaling_an_update_and_a_drain(lab: Lab, tmp_path: Path) -> None:
     m1, entry, results = lab["m1"], lab["w1"].address, Results()
     (tmp_path / "ca").write_bytes(authority().pem)

@@ -1,10 +1,13 @@
 """A real daemon whose tasks or data root are on a disk that hangs."""
 
+import pytest
+
 from tests.e2e.lab import wait_until
 from tests.support.disks import frozen
 from tests.support.remedies import wait_for_remedy, wait_until_ended
 from tests.system.applications.lab import Node, require_lab, running_lab
 
+pytestmark = pytest.mark.promise("hung-disk")
 PENDING = "disk for tasks does not respond on 1 node"
 
 

@@ -246,6 +246,7 @@ def database() -> Generator[Database]:
         yield running
 
 
+@pytest.mark.promise("single-writer")
 def test_postgres_keeps_its_rows_and_never_runs_twice(database: Database) -> None:
     logger.warning("HIVEWIRE_SEED=%d", SEED)
     rng = random.Random(SEED)

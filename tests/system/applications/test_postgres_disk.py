@@ -20,7 +20,7 @@ from tests.support.remedies import remedied, wait_for_remedy
 from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import Node, running_lab
 
-pytestmark = requires(program("psql"))
+pytestmark = [pytest.mark.promise("missing-disk"), requires(program("psql"))]
 
 MOUNT_POINT = "/run/srv"
 DISK_BYTES = 256 << 20

@@ -17,7 +17,7 @@ from tests.e2e.lab import wait_until
 from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import Node, running_lab
 
-pytestmark = pytest.mark.smoke
+pytestmark = [pytest.mark.promise("no-orphans"), pytest.mark.smoke]
 
 CHECK = "pg_isready -h 127.0.0.1 -t 600 || exit 1"
 SESSION = "psql -U postgres -Atc"

@@ -52,6 +52,7 @@ def wait_until_closed(address: str, port: int) -> None:
     wait_until(f"port {port} is closed", lambda: not answer(address, port))
 
 
+@pytest.mark.promise("host-firewall")
 @pytest.mark.remedy("port-closed")
 def test_firewall_closes_a_published_port_until_it_is_allowed(lab: Lab) -> None:
     m1, w1, address6 = lab["m1"], lab["w1"], f"{IPV6_PREFIX}12"

@@ -17,6 +17,7 @@ def lab() -> Iterator[Lab]:
         yield running
 
 
+@pytest.mark.promise("failed-update")
 def test_bound_task_serves_during_pulls_and_restarts_on_its_drained_node(lab: Lab) -> None:
     m1, w1 = lab["m1"], lab["w1"]
     with lab.scheduling_only_on("w1"):

@@ -17,7 +17,11 @@ from tests.system.applications.database import (
 from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import running_lab
 
-pytestmark = [requires(program("psql")), pytest.mark.parametrize("client", ["docker", "hivewire"])]
+pytestmark = [
+    pytest.mark.promise("single-writer"),
+    requires(program("psql")),
+    pytest.mark.parametrize("client", ["docker", "hivewire"]),
+]
 
 DATA = "/var/lib/postgresql/data"
 LINE = "hivewire.shared-volumes=true"

@@ -5,6 +5,8 @@ import ssl
 import sys
 from contextlib import suppress
 
+import pytest
+
 from deploy.demo.api import Api
 from tests.e2e.lab import doctor, local_cluster, short_directory, wait_until
 from tests.e2e.networking.https_client import exchange
@@ -12,7 +14,7 @@ from tests.support.prerequisites import HAPROXY, LOCAL_CLUSTER, requires
 from tests.support.recovery import assert_recovered
 from tests.unit.dataplane.proxy.authority import authority
 
-pytestmark = requires(LOCAL_CLUSTER, HAPROXY)
+pytestmark = [pytest.mark.promise("http-counters"), requires(LOCAL_CLUSTER, HAPROXY)]
 SERVER = """
 import http.server, sys
 

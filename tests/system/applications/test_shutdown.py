@@ -28,6 +28,7 @@ def lab() -> Generator[Lab]:
         yield made
 
 
+@pytest.mark.promise("orderly-shutdown")
 @pytest.mark.smoke
 def test_rolling_reboot_fails_no_request(lab: Lab) -> None:
     for node, entry in zip(lab.nodes, [*lab.nodes[1:], lab.nodes[0]], strict=True):
@@ -39,6 +40,7 @@ def test_rolling_reboot_fails_no_request(lab: Lab) -> None:
     assert_recovered(lab)
 
 
+@pytest.mark.promise("orderly-shutdown")
 @pytest.mark.smoke
 def test_shutdown_honors_stop_signal_and_grace_period(lab: Lab) -> None:
     m1, m2, _ = lab.nodes

@@ -17,7 +17,7 @@ from tests.support.prerequisites import program, requires
 from tests.support.recovery import assert_recovered
 from tests.system.applications.lab import Lab, Node, running_lab
 
-pytestmark = pytest.mark.smoke
+pytestmark = [pytest.mark.promise("daemon-restart"), pytest.mark.smoke]
 
 IDLE = "--init alpine sleep 1000"
 COMPOSE_FILE = """

@@ -9,6 +9,7 @@ from tests.e2e.lab import wait_until
 from tests.support.remedies import remedied, wait_for_remedy, wait_until_ended
 from tests.system.applications.lab import Node, require_lab, running_lab
 
+pytestmark = pytest.mark.promise("missing-disk")
 APPEND = "alpine sh -c 'echo row >>/data/rows; sync /data/rows; exec sleep 9999'"
 QUICK = "--stop-grace-period 1s --restart-delay 1s"
 

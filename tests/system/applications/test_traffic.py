@@ -64,6 +64,7 @@ def test_connections_survive_a_killed_daemon(
     assert_recovered(lab)
 
 
+@pytest.mark.promise("failover")
 @pytest.mark.parametrize(
     ("stop", "serving"), [(signal.SIGTERM, NODES), (signal.SIGKILL, NODES - {"w2"})]
 )
@@ -82,6 +83,7 @@ def test_connections_outlast_a_daemon_that_is_declared_dead(
     assert_recovered(lab)
 
 
+@pytest.mark.promise("failover")
 def test_power_cut_resets_idle_connections_on_every_path(
     lab: Lab, paths: list[ServicePath], clients: list[socket.socket]
 ) -> None:

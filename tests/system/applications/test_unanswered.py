@@ -192,6 +192,7 @@ def injected(cluster: Cluster, fault: str) -> Generator[Sequence[str]]:
             yield [*ENTRIES, "cannot reach w3 by gossip or by tunnel", "Repair the route"]
 
 
+@pytest.mark.promise("failover")
 @pytest.mark.parametrize("fault", ["link", "one-way", "tunnel", "listener"])
 def test_no_connection_fails_from_ten_seconds_after_a_fault(cluster: Cluster, fault: str) -> None:
     m1 = cluster.lab["m1"]

@@ -16,7 +16,11 @@ from tests.system.applications.database import PASSWORD
 from tests.system.applications.images import POSTGRES
 from tests.system.applications.lab import Node, running_lab
 
-pytestmark = [requires(program("psql")), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.promise("no-deletion"),
+    requires(program("psql")),
+    pytest.mark.timeout(600),
+]
 
 AFTER_REMOVE = Path(__file__).parents[3] / "deploy/package/after-remove"
 ROWS = 100

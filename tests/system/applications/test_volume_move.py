@@ -36,6 +36,7 @@ def move_back(database: Database) -> None:
     database.assert_runs_on("w1")
 
 
+@pytest.mark.promise("volume-move")
 def test_move_is_refused_if_the_target_cannot_pull_the_image(database: Database) -> None:
     manager = database.lab["m1"]
     database.lab["w2"].docker("image prune --all --force")

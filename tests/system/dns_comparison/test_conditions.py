@@ -9,7 +9,7 @@ from tests.system.dns_comparison.cases import DEAD, SLOW, generate
 from tests.system.dns_comparison.host import Host, host
 
 __all__ = ["host", "site"]
-pytestmark = requires(KERNEL_NETWORKING)
+pytestmark = [pytest.mark.promise("host-lookups"), requires(KERNEL_NETWORKING)]
 
 
 @pytest.mark.parametrize("name", SLOW)

@@ -12,7 +12,7 @@ from tests.system.applications.lab import Lab, Node
 from tests.system.guests.guest import NETWORK, attachment, attachment_names
 from tests.system.guests.podman import install_plugin
 
-pytestmark = pytest.mark.smoke
+pytestmark = [pytest.mark.promise("guests"), pytest.mark.smoke]
 
 
 def call(node: Node, command: str, container: str, *, status: int = 0, **config: object) -> Any:

@@ -11,6 +11,8 @@ from tests.system.applications.lab import Lab
 from tests.system.guests.guest import NETWORK, Guest, attachment, attachment_names
 from tests.system.guests.laptop import running_laptop
 
+pytestmark = pytest.mark.promise("guests")
+
 
 @pytest.fixture(scope="module")
 def laptop(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Generator[Guest]:

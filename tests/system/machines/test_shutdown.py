@@ -12,6 +12,7 @@ SIGNALS = "/var/lib/hivewire/docker/volumes/data/_data/signals"
 RECORDER = ': >/srv/signals; trap "echo SIGINT >>/srv/signals" INT; while :; do sleep 0.2; done'
 
 
+@pytest.mark.promise("daemon-restart")
 def test_units_stop_tasks_only_at_shutdown(site: Site) -> None:
     with site.server("single") as host:
         host.run(f"{INSTALL}; hivewire swarm init --no-encrypt --advertise-addr {host.address}")

@@ -53,7 +53,10 @@ from tests.system.machines.upgrade_load import (
 from tests.unit.dataplane.proxy.authority import authority
 
 logger = logging.getLogger(__name__)
-pytestmark = requires(LOCAL_CLUSTER, TUN, program("haproxy"))
+pytestmark = [
+    pytest.mark.promise("rolling-upgrade"),
+    requires(LOCAL_CLUSTER, TUN, program("haproxy")),
+]
 PYTHON = (sys.executable, "-I", "-S")
 """The command with which tasks run Python."""
 WHOAMI = (*PYTHON, whoami.__file__, "80")

@@ -33,7 +33,11 @@ from tests.support.prerequisites import CLUSTER_CONTAINERS, DOCKER, OTHER_USERS,
 from tests.system.streams.relay import CHUNK_BYTES, Relay
 
 logger = logging.getLogger(__name__)
-pytestmark = [requires(CLUSTER_CONTAINERS, DOCKER, OTHER_USERS), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.promise("complete-output"),
+    requires(CLUSTER_CONTAINERS, DOCKER, OTHER_USERS),
+    pytest.mark.timeout(900),
+]
 
 SIZE_BYTES = int(os.environ.get("HIVEWIRE_MEGABYTES", "100")) * 10**6
 LINE_BYTES = 20_000

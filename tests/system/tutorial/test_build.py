@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.system.tutorial.site import HOST, Site
 
 DEPLOY = f"hivewire -H {HOST} stack deploy"
@@ -62,6 +64,7 @@ def test_build_options_take_effect_and_redeploy_changes_nothing(site: Site, tmp_
     assert len(manager.tasks("a_app")) == 1
 
 
+@pytest.mark.promise("checked-deployment")
 def test_failed_build_changes_nothing(site: Site, tmp_path: Path) -> None:
     dockerfiles = {"good": "FROM busybox", "bad": "FROM busybox\nRUN echo no compiler; false"}
     services = {name: {"build": {"dockerfile_inline": it}} for name, it in dockerfiles.items()}

@@ -14,7 +14,11 @@ import pytest
 from tests.system.vm.cluster import PORT, SOCKET, WHOAMI_SERVER, Cluster, docker, request_command
 from tests.system.vm.machine import Machine
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [
+    pytest.mark.promise("daemon-restart"),
+    pytest.mark.promise("encryption"),
+    pytest.mark.timeout(1800),
+]
 
 
 def test_published_port_works_on_each_node_and_preserves_client_address(cluster: Cluster) -> None:
@@ -117,6 +121,7 @@ def test_sctp_port_is_balanced_and_restricted(cluster: Cluster) -> None:
     docker(manager, "service", "rm", "sctp")
 
 
+@pytest.mark.promise("node-conditions")
 def test_kernel_table_limits_are_raised_and_monitored(cluster: Cluster) -> None:
     manager, worker = cluster.manager, cluster.worker
     neighbors, conntrack = "/proc/sys/net/ipv4/neigh/default", "/proc/sys/net/netfilter"

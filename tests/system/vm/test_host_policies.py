@@ -11,6 +11,7 @@ from tests.system.vm.guest_tests import RUN_S, machine_for, run_pytest
 
 APPARMOR_TESTS = "tests/system/vm/apparmor_checks.py"
 pytestmark = [
+    pytest.mark.promise("daemon-restart"),
     requires(VIRTUAL_MACHINES),
     requires(program("apparmor_parser")),
     pytest.mark.timeout(RUN_S + 600),

@@ -23,7 +23,11 @@ _OMITTED = {
 """The files that do not run here, each with the reason."""
 _FILES = sorted({it.name for it in CHECKOUT.glob("tests/netns/test_*.py")} - _OMITTED.keys())
 
-pytestmark = [requires(VIRTUAL_MACHINES), pytest.mark.timeout(RUN_S + 600)]
+pytestmark = [
+    pytest.mark.promise("daemon-restart"),
+    requires(VIRTUAL_MACHINES),
+    pytest.mark.timeout(RUN_S + 600),
+]
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,11 @@ from tests.system.vm import kernels
 from tests.system.vm.conftest import VIRTUAL_MACHINES
 from tests.system.vm.guest_tests import RUN_S, machine_for, run_pytest
 
-pytestmark = [requires(VIRTUAL_MACHINES), pytest.mark.timeout(2 * RUN_S)]
+pytestmark = [
+    pytest.mark.promise("daemon-restart"),
+    requires(VIRTUAL_MACHINES),
+    pytest.mark.timeout(2 * RUN_S),
+]
 
 
 @pytest.mark.parametrize("position", [0, -1], ids=["oldest", "newest"])

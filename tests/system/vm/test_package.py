@@ -13,7 +13,7 @@ from tests.system.vm.echo_service import PORT, has_answer
 from tests.system.vm.machine import Machine
 
 logger = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.promise("daemon-restart"), pytest.mark.timeout(1800)]
 INSTALL = "DEBIAN_FRONTEND=noninteractive apt-get install -qq --reinstall /hivewire.deb"
 SERVICE = (
     f"hivewire service create --name echo -p {PORT}:8000"

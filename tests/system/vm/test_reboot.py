@@ -21,7 +21,7 @@ from tests.system.vm.echo_service import PORT, has_answer
 from tests.system.vm.machine import Machine
 
 logger = logging.getLogger(__name__)
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.promise("daemon-restart"), pytest.mark.timeout(3600)]
 REQUESTS_MIN = 50
 POLICY = "--restart-condition on-failure --restart-max-attempts 1"
 NETWORK_UNIT = """\
@@ -66,6 +66,7 @@ def machines(installed_system: Path, tmp_path: Path) -> Generator[list[Machine]]
         yield made
 
 
+@pytest.mark.promise("orderly-shutdown")
 def test_rolling_reboot_fails_no_request(machines: list[Machine]) -> None:
     manager, worker = machines
     deploy(manager, worker)

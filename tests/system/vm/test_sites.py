@@ -9,7 +9,11 @@ from tests.system.vm.conftest import VIRTUAL_MACHINES
 from tests.system.vm.guest_tests import RUN_S, machine_for, run_pytest
 from tests.system.vm.machine import Machine
 
-pytestmark = [requires(VIRTUAL_MACHINES), pytest.mark.timeout(RUN_S + 600)]
+pytestmark = [
+    pytest.mark.promise("daemon-restart"),
+    requires(VIRTUAL_MACHINES),
+    pytest.mark.timeout(RUN_S + 600),
+]
 
 
 @pytest.fixture(scope="module")

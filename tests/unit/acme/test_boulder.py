@@ -106,6 +106,7 @@ async def test_requests_name_the_product(leader: Leader) -> None:
     assert {it.user_agent.split()[0] for it in leader.ca.requests} == {f"hivewire/{VERSION}"}
 
 
+@pytest.mark.promise("acme-orders")
 @pytest.mark.parametrize(
     ("endpoint", "fault"),
     [
@@ -131,6 +132,7 @@ async def test_momentary_refusal_costs_seconds_and_no_certificate(
     assert len(leader.ca.orders) == 1
 
 
+@pytest.mark.promise("acme-orders")
 @pytest.mark.parametrize("fault", [not_found(), ProblemError(503, "serverInternal", "busy")])
 async def test_issued_certificate_is_fetched_after_an_outage(
     leader: Leader, fault: ProblemError
@@ -196,6 +198,7 @@ async def test_checks_follow_retry_after_and_write_only_news(leader: Leader) -> 
     assert leader.stored == before
 
 
+@pytest.mark.promise("certificate-renewal")
 async def test_revoked_certificate_is_replaced_at_the_next_check(leader: Leader) -> None:
     await leader.obtain()
     await leader.check()

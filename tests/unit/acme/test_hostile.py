@@ -36,6 +36,7 @@ from tests.fakes.consensus import LocalConsensus
 from tests.support.deadlines import DEADLINE_S
 from tests.unit.acme.directory import EXPIRES_AT, ISSUED_AT, Directory, issue, resolves
 
+pytestmark = pytest.mark.promise("acme-server")
 NAMES = ("a.org",)
 DAY_S = 86400.0
 

@@ -71,6 +71,7 @@ async def test_acme_requests_honor_https_proxy_and_no_proxy(
     assert "hush" not in error
 
 
+@pytest.mark.promise("acme-server")
 @pytest.mark.parametrize("directory", ["http://{}/dir", "https://127.0.0.1:1/dir"])
 async def test_netrc_is_sent_to_neither_the_server_nor_the_proxy(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, directory: str

@@ -38,6 +38,7 @@ from tests.unit.agent.several_nodes import benches, on, told
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
+pytestmark = pytest.mark.promise("access-policy")
 POLICY = AccessPolicy(services=("api", "web"), guests=(f"vm@{B}",))
 WEB = replace(service(EndpointMode.VIP, published()), policy=POLICY)
 RESTRICTED = assignment(task(1), services=(WEB,))

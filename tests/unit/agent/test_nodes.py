@@ -108,6 +108,7 @@ async def test_endpoints_are_removed_in_a_partition_and_restored_after_it(tmp_pa
             await wait_until(lambda: nodes[A].driver.plan == before)
 
 
+@pytest.mark.promise("https-backends")
 @virtual
 async def test_drain_and_its_end_wait_until_all_nodes_can_know(tmp_path: Path) -> None:
     """A node connects to backend ports only while all others admit it, whichever learns first."""

@@ -37,6 +37,7 @@ async def restart_daemon(bench: Bench, assigned: Task = ONE) -> TaskState:
         return task_manager.statuses()[assigned.id].state
 
 
+@pytest.mark.promise("orderly-shutdown")
 @pytest.mark.parametrize("exit_code", [0, 137])
 @virtual
 async def test_task_ends_as_shutdown_after_reboot(tmp_path: Path, exit_code: int) -> None:
@@ -49,6 +50,7 @@ async def test_task_ends_as_shutdown_after_reboot(tmp_path: Path, exit_code: int
     assert bench.status(ONE.id).message == "node restarted"
 
 
+@pytest.mark.promise("completed-once")
 @pytest.mark.parametrize(
     ("signal", "has_rebooted", "expected"),
     [
@@ -126,6 +128,7 @@ async def test_prepared_task_serves_after_reboot_if_its_adoption_is_slow(
         assert decode_untrusted(record).phase is Phase.SERVING
 
 
+@pytest.mark.promise("orderly-shutdown")
 @virtual
 async def test_shutdown_honors_the_grace_period_and_starts_nothing(tmp_path: Path) -> None:
     bench = Bench(tmp_path)

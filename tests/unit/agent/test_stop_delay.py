@@ -46,6 +46,7 @@ async def stopping(bench: Bench, way: str, of: ServiceInfo) -> AsyncGenerator[Ta
         yield task_manager
 
 
+@pytest.mark.promise("graceful-stop")
 @virtual
 @pytest.mark.parametrize("way", STOPS)
 async def test_task_with_a_client_gets_two_seconds(tmp_path: Path, way: str) -> None:

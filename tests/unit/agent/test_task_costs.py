@@ -71,6 +71,7 @@ async def reach(bench: Bench, told: Assignment, state: TaskState) -> None:
     await asyncio.sleep(5)
 
 
+@pytest.mark.promise("incremental-work")
 @virtual
 async def test_burst_of_tasks_does_not_lengthen_a_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -91,6 +92,7 @@ async def test_burst_of_tasks_does_not_lengthen_a_turn(
     assert max(updates for _, updates in longest) <= 2
 
 
+@pytest.mark.promise("incremental-work")
 @virtual
 async def test_one_more_task_costs_the_others_no_step_and_no_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -325,6 +325,7 @@ async def test_drain_of_a_published_port_waits_for_nodes_without_the_network(
         await wait_until(lambda: S.SHUTDOWN in bench.states(ONE.id))
 
 
+@pytest.mark.promise("graceful-stop")
 @virtual
 async def test_node_acknowledges_the_drains_that_its_plan_implements(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
@@ -1193,6 +1194,7 @@ async def test_task_starts_after_a_timeout_without_remote_records(
         assert took_s == pytest.approx(wait_s, rel=0.05)
 
 
+@pytest.mark.promise("egress-policy")
 @virtual
 async def test_task_never_starts_if_its_service_was_removed_before_it_arrived(
     tmp_path: Path,

@@ -21,6 +21,8 @@ from tests.unit.api.caller import container, serving
 from tests.unit.dispatch.control_plane import Manager, World, running, session_of
 from tests.unit.polling import wait_until
 
+pytestmark = pytest.mark.promise("worker-input")
+
 BAD, GOOD = ServiceId("b" * 25), ServiceId("g" * 25)
 SPEC = TaskSpec("host")
 

@@ -10,6 +10,7 @@ from cluster.aio.request_shares import BURST_S, CLIENT, CPU_SHARE, REQUESTS_MAX,
 from cluster.model.errors import UnavailableError
 from tests.unit.virtual_time import virtual
 
+pytestmark = pytest.mark.promise("daemon-shares")
 COST_S = 0.25
 
 

@@ -45,6 +45,7 @@ class Stalled:
         return []
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize(
     ("path", "headers", "share"),
     [
@@ -64,6 +65,7 @@ async def test_greedy_reader_leaves_streams_for_others(
     assert [it.status for it in streams] == [*[200] * share, 503, 200, 200]
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("path", ["/hivewire/doctor", "/system/df"])
 async def test_greedy_reader_leaves_threads_for_others(
     api: Caller, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch, path: str
@@ -83,11 +85,13 @@ async def test_greedy_reader_leaves_threads_for_others(
     assert found == [503, 200]
 
 
+@pytest.mark.promise("daemon-shares")
 def test_readers_leave_tunnels_for_administrators() -> None:
     fanned_out = collector.CONNECTIONS_MAX + STREAMS_MAX + READS_MAX + QUERIES_MAX + NODE_CALLS_MAX
     assert fanned_out + tcp_port.READERS_CONNECTIONS_MAX + NODE_DIAL_BACKS_MAX <= DIAL_BACKS_MAX
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_abandoned_scrapes_count_against_their_address(
     tmp_path: Path, backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +114,7 @@ async def test_abandoned_scrapes_count_against_their_address(
                 assert response.status == status
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_greedy_worker_leaves_image_downloads_for_others(
     backend: MemoryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:

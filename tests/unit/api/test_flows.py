@@ -298,6 +298,7 @@ def test_observation_starts_after_lost_records_and_names_unobserved_services() -
         assert found.warnings == ["the records of shop_job.1 cannot be read"]
 
 
+@pytest.mark.promise("node-shares")
 @given(st.lists(st.integers(0, 50), max_size=8), st.integers(0, 100))
 def test_fair_shares_keep_the_limit_and_spare_small_holders(sizes: list[int], limit: int) -> None:
     before = {str(n): SandboxFlows(0, (call(),) * size) for n, size in enumerate(sizes)}

@@ -80,6 +80,7 @@ async def follow_events(path: Path, stack: ExitStack) -> tuple[int, asyncio.Stre
     return int((await reader.readuntil(b"\r\n\r\n")).split()[1]), reader
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_leaking_client_is_refused_and_cuts_nobody(tmp_path: Path) -> None:
     path = tmp_path / "api.sock"
     async with serve(MemoryBackend(), path, connections_max=8):

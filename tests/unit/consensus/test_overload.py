@@ -69,6 +69,7 @@ def drop_packets(cluster: Cluster, node_id: str) -> None:
         sock.setsockopt(socket.IPPROTO_IP, _IP_MINTTL, 255)
 
 
+@pytest.mark.promise("stable-leader")
 @pytest.mark.parametrize(
     ("blocked_s", "size_bytes"),
     [

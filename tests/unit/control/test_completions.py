@@ -42,6 +42,7 @@ def live(world: World) -> list[str]:
     return [task.id for task in world.tasks() if is_live(task)]
 
 
+@pytest.mark.promise("completed-once")
 @pytest.mark.parametrize(
     "options",
     [SEED, UNRECORDED, f"{SEED} volumes=data", "restart=none", f"{SEED} mode=replicated-job"],
@@ -64,6 +65,7 @@ def test_node_removal_is_applied_as_by_older_managers_during_an_upgrade() -> Non
     assert [task.status.state for task in world.tasks()] == [TaskState.ORPHANED]
 
 
+@pytest.mark.promise("completed-once")
 @pytest.mark.parametrize("history", [0, 5])
 @pytest.mark.parametrize(
     ("options", "meanwhile"),

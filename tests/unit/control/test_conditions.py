@@ -7,6 +7,7 @@ from cluster.model.node import Condition
 from cluster.model.task import TaskState
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("node-conditions")
 FULL = "node a conditions=DiskPressure"
 HUNG = "node a hung=images:/srv"
 
@@ -99,6 +100,7 @@ def test_only_the_users_of_a_copy_start_on_its_node_under_disk_pressure() -> Non
     assert nodes(world, "backup") == "aa"
 
 
+@pytest.mark.promise("hung-disk")
 def test_only_containers_avoid_a_node_whose_image_store_hangs() -> None:
     services = ("service web image=nginx replicas=2", "run", "service tool image=host")
     world = world_after(HUNG, "node b", *services)

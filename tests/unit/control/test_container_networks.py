@@ -83,6 +83,7 @@ def test_second_connect_replaces_the_settings_until_the_container_starts(network
             requested(started, connect(network, "db"))
 
 
+@pytest.mark.promise("docker-networks")
 @settings(deadline=None, max_examples=60)
 @given(
     st.lists(st.sampled_from(NAMES[:3]), unique=True),

@@ -40,6 +40,7 @@ from cluster.state.snapshot import Snapshot
 from tests.unit.control.container_requests import ME, OTHER, after
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("worker-containers")
 SHOP = NetworkId("shop")
 A, B, C = (TaskId(digit * 25) for digit in "123")
 ALWAYS = ContainerRestart(RestartMode.ALWAYS)
@@ -186,6 +187,7 @@ def test_port_of_the_cluster_is_rejected(snapshot: Snapshot) -> None:
         ask(snapshot, create(A, ports=(PortRequest("udp", 1, 4789, 4789),)), RunContainer(A, 0))
 
 
+@pytest.mark.promise("daemon-shares")
 def test_ports_of_a_node_are_limited(snapshot: Snapshot) -> None:
     many = (PortRequest("tcp", 80, 1, 65535),) * (NODE_PORTS_MAX // 2)
     state = ask(snapshot, create(A, ports=many), create(B, ports=many))

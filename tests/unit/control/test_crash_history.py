@@ -9,6 +9,8 @@ from cluster.control.reaper import FAILURE_KEPT_S
 from cluster.model.task import STABLE_RUN_S
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("crash-logs")
+
 
 def crash(world: World, *numbers: int) -> list[int]:
     """Let tasks of the slot fail in turn, and return the numbers of those that are kept."""

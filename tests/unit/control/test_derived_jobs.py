@@ -12,6 +12,7 @@ from tests.support.seeds import seeds
 from tests.unit.control.placements import serving
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("migrations")
 APP = "service app volumes=data"
 JOB = "service job mode=replicated-job restart=none label.hivewire.job-of=app"
 

@@ -41,6 +41,8 @@ from cluster.state.snapshot import Snapshot
 from tests.unit.control.container_requests import after, make
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("guests")
+
 TRUSTED, WORKER = NodeId("n1"), NodeId("n2")
 INGRESS = PortSpec("tcp", 80, 8080)
 HOST_MODE = replace(INGRESS, mode=PublishMode.HOST)
@@ -290,6 +292,7 @@ def constrained(snapshot: Snapshot) -> Snapshot:
     return after(snapshot, PutNetwork(replace(shop, spec=replace(shop.spec, labels=labels))))
 
 
+@pytest.mark.promise("worker-containers")
 def test_worker_outside_the_networks_constraint_cannot_attach(constrained: Snapshot) -> None:
     unattached = make(2, "unattached")
     state = after(constrained, *decide(constrained, WORKER, unattached, 9.0))

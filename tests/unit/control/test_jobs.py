@@ -36,6 +36,7 @@ def test_leader_notices_a_clock_step_before_the_run_is_late() -> None:
     assert float(JobWorld().handle("wakeup")) < jobs.LATE_S
 
 
+@pytest.mark.promise("scheduled-runs")
 @pytest.mark.parametrize(("missed", "states"), [("one", "RUNNING"), ("skip", "")])
 def test_outage_of_three_periods_causes_one_run_or_none(missed: str, states: str) -> None:
     world = JobWorld(f"{JOB} label.hivewire.schedule.missed={missed}")
@@ -48,6 +49,7 @@ def test_outage_of_three_periods_causes_one_run_or_none(missed: str, states: str
     assert world.states().endswith("RUNNING")
 
 
+@pytest.mark.promise("scheduled-runs")
 def test_update_starts_no_run_and_keeps_the_current_one() -> None:
     world = JobWorld()
     world.play(f"{JOB} image=y", due(0), f"{JOB} image=z")
@@ -96,6 +98,7 @@ def test_concurrent_starts_create_one_task() -> None:
     assert len(world.tasks()) == 1
 
 
+@pytest.mark.promise("job-failures")
 @pytest.mark.parametrize("state", ["FAILED", "REJECTED", "SHUTDOWN"])
 def test_failure_is_a_problem_until_a_run_succeeds(state: str) -> None:
     world = JobWorld()
@@ -159,6 +162,7 @@ def test_history_keeps_the_recent_runs() -> None:
     assert world.handle("tasks").split()[::4] == [f"j.1#{it}" for it in range(4, 9)]
 
 
+@pytest.mark.promise("job-failures")
 @pytest.mark.parametrize("state", ["FAILED", "REJECTED"])
 def test_failing_job_gives_up(state: str) -> None:
     template = {"ContainerSpec": {"Image": "x"}}
@@ -173,6 +177,7 @@ def test_failing_job_gives_up(state: str) -> None:
     assert failed_job_task(world.snapshot, world.job, world.now) == world.tasks()[-1].id
 
 
+@pytest.mark.promise("job-failures")
 @pytest.mark.parametrize("event", ["remove a", "node a state=down", "report j.1#1 SHUTDOWN"])
 def test_job_without_restarts_fails_with_its_node(event: str) -> None:
     world = JobWorld("service j mode=replicated-job restart=none")

@@ -28,6 +28,8 @@ from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 from tests.unit.numeric_ids import seed_of_numeric_short_id
 
+pytestmark = pytest.mark.promise("bound-replica")
+
 A, B = NodeId("a"), NodeId("b")
 IN_STACK = "volumes=data label.com.docker.stack.namespace"
 FIRST, SECOND = "1" * 12, "2" * 12

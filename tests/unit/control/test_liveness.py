@@ -118,6 +118,7 @@ def test_node_that_no_manager_reports_is_marked_only_if_it_is_dead() -> None:
     assert decide(state, replace(seen, dead=[A]), NOW) == [marked]
 
 
+@pytest.mark.promise("outage-reported")
 def test_node_without_a_session_is_marked_during_the_allowance() -> None:
     monitor, state = LivenessMonitor(), snapshot(NodeState.READY)
     slow, gone = (replace(inputs(NOW - 20, session=it), allowance_s=99) for it in (True, False))

@@ -14,6 +14,7 @@ from tests.support.seeds import seeds
 from tests.unit.control.placements import on_node_a, serving
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("task-moves")
 DRAIN = "node a availability=drain"
 ORDERS = ["start-first", "stop-first"]
 

@@ -21,6 +21,7 @@ def running(world: World, *commands: str) -> list[str]:
     return [line.replace(" RUNNING node=", "@") for task, line in lines if should_run(task)]
 
 
+@pytest.mark.promise("minimal-update")
 @pytest.mark.parametrize("options", ["", "volumes=data"])
 @pytest.mark.parametrize("placement", ["constraints=node.id==a", "spread=node.labels.x", "max=1"])
 def test_satisfied_placement_restarts_nothing(world: World, options: str, placement: str) -> None:

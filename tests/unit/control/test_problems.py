@@ -103,6 +103,7 @@ def test_clock_that_is_behind_neither_hides_nor_prolongs_a_problem(
     assert " ".join(it.kind for it in found) == expected
 
 
+@pytest.mark.promise("same-problems")
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
 def test_normal_changes_are_no_problem(order: str) -> None:
     web = f"service web update=order:{order}"
@@ -142,6 +143,7 @@ def test_certificate_yields_its_problem(left_s: int, error: str, expected: str) 
     assert kinds(world) == expected
 
 
+@pytest.mark.promise("honest-status")
 def test_outdated_state_is_not_shown_as_healthy() -> None:
     world = world_of(WEB)
     (found,) = problems(world, node="a", lacks_leader=True)
@@ -234,6 +236,7 @@ def test_failed_data_plane_explains_broken_links_and_affects_the_nodes_services(
     assert (found.subject, found.services) == ("node a", tuple(world.snapshot.services))
 
 
+@pytest.mark.promise("worker-input")
 @given(st.lists(st.builds(Fault, st.sampled_from(FaultKind), st.text() | st.just("a"))))
 def test_any_report_yields_only_bounded_problems_of_its_node(faults: list[Fault]) -> None:
     world = world_of("node a\nnode b")

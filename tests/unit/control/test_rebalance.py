@@ -11,6 +11,8 @@ from cluster.state.changes import PutService
 from tests.unit.control.placements import on_node_a, serving
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("task-moves")
+
 
 def rebalance(world: World) -> int:
     """Start a rebalance of `web` and return the number of its moves."""

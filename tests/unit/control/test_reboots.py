@@ -12,6 +12,8 @@ from cluster.model.task import NODE_SHUT_DOWN, Task, TaskState, TaskStatus
 from cluster.state.changes import PutNode, ReportStatus
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("orderly-shutdown")
+
 
 class Cluster(World):
     """Nodes with one-letter names, and a service `web` whose first replica is on node a."""
@@ -215,6 +217,7 @@ def test_update_that_stops_waiting_for_a_node_says_so() -> None:
     assert [it.spec.image for it in cluster.on("a")] == ["new"]
 
 
+@pytest.mark.promise("failed-update")
 @pytest.mark.parametrize("options", ["volumes=data", "volumes=data restart=none"])
 @pytest.mark.parametrize("is_orderly", [True, False], ids=["shutdown", "failure"])
 def test_update_that_begins_while_a_bound_node_is_away_is_still_monitored(

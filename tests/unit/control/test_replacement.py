@@ -80,6 +80,7 @@ class Cluster(World):
         assert self.live() > self.original
 
 
+@pytest.mark.promise("replacement")
 @pytest.mark.parametrize(
     ("service", "cluster_s", "expected_s"),
     [
@@ -97,6 +98,7 @@ def test_task_is_replaced_after_the_delay(service: str, cluster_s: int, expected
     cluster.check_replaced_after(expected_s, dead="a")
 
 
+@pytest.mark.promise("replacement")
 @pytest.mark.parametrize("service", ["", "volumes=data:ro"])
 def test_last_stateless_replica_does_not_wait(service: str) -> None:
     Cluster(service).check_replaced_after(1, dead="a")
@@ -117,6 +119,7 @@ def test_scale_down_removes_the_unreachable_replica() -> None:
     assert {task.node for task in cluster.tasks() if is_live(task)} == {"b", "c"}
 
 
+@pytest.mark.promise("replacement")
 @pytest.mark.parametrize(
     "service",
     [
@@ -208,6 +211,7 @@ def test_lowered_heartbeat_period_applies_only_to_later_heartbeats() -> None:
     assert cluster.state("a") is NodeState.DOWN
 
 
+@pytest.mark.promise("daemon-restart")
 def test_planned_restart_keeps_tasks_for_two_minutes() -> None:
     cluster = Cluster("")
     cluster.wait(1, restarting="a")
@@ -233,6 +237,7 @@ def test_repeated_announcements_do_not_extend_a_restart() -> None:
         assert cluster.state("a") is NodeState.DOWN
 
 
+@pytest.mark.promise("replacement")
 @pytest.mark.parametrize(("nodes", "silent"), [("abc", "ab"), ("abcde", "abc")])
 def test_replacement_is_held_when_most_nodes_fall_silent(nodes: str, silent: str) -> None:
     cluster = Cluster("", nodes)
@@ -252,6 +257,7 @@ def test_earlier_failures_do_not_count_as_mass_silence() -> None:
     cluster.check_replaced_after(15, "ab")
 
 
+@pytest.mark.promise("replacement")
 def test_cold_start_holds_replacement_across_an_election() -> None:
     cluster = Cluster("", "ab")
     cluster.elect(unseen="a")
@@ -315,6 +321,7 @@ def test_removed_database_keeps_its_slot_and_vni_until_it_has_stopped() -> None:
     assert world.handle("node a\nrun\ntasks").count("RUNNING") == 1
 
 
+@pytest.mark.promise("failed-update")
 @pytest.mark.parametrize(
     "options", ["", "update=order:start-first", "volumes=data", SHARED_STORAGE]
 )

@@ -21,6 +21,7 @@ from tests.unit.control.container_requests import make
 from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("single-writer")
 A = NodeId("a")
 PG = "service pg volumes=data"
 SHARED = f"label.{SHARED_VOLUMES_LABEL}=true"

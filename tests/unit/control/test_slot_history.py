@@ -14,6 +14,7 @@ from cluster.model.task import NODE_RESTARTED, Task, TaskState, TaskStatus, rest
 from cluster.state.changes import ReportStatus
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("image-available")
 WEB = "service web delay=0"
 
 
@@ -105,6 +106,7 @@ def test_local_restart_is_disallowed_when_the_service_needs_a_manager(
     assert not may_restart()
 
 
+@pytest.mark.promise("honest-status")
 def test_restarts_count_failures_and_local_restarts_but_not_updates_or_moves(world: World) -> None:
     for state in (TaskState.FAILED, TaskState.COMPLETE, TaskState.REJECTED):
         end(world, state)

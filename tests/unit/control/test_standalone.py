@@ -32,6 +32,7 @@ from cluster.state.tasks import tasks_of
 from tests.unit.control.container_requests import ME, OTHER, after, make, settled
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("worker-containers")
 ID = TaskId("1" * 25)
 
 
@@ -108,6 +109,7 @@ def test_node_cannot_remove_service_tasks_or_containers_of_other_nodes(snapshot:
         decide(of_service, ME, RemoveContainer(request.id), 9.0)
 
 
+@pytest.mark.promise("daemon-shares")
 def test_containers_per_node_are_limited(snapshot: Snapshot) -> None:
     for number in range(standalone.CONTAINERS_MAX):
         changes = decide(snapshot, ME, make(number, f"box{number}"), 9.0)
@@ -134,6 +136,7 @@ def test_task_of_a_service_cannot_be_removed_as_a_container() -> None:
         decide(snapshot, ME, RemoveContainer(task.id), 9.0)
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("is_connected_later", [False, True])
 def test_worker_cannot_exhaust_a_subnet(snapshot: Snapshot, *, is_connected_later: bool) -> None:
     def join(node: NodeId, number: int) -> None:

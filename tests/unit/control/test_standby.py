@@ -11,6 +11,7 @@ from cluster.model.volume import VolumeBinding
 from cluster.state.changes import PutService, PutVolumeBinding
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("failed-update")
 ONE_NODE = "cluster\nnode a offers=gpu:g0,seat:2\nnetwork full subnet=10.9.0.0/30"
 FITS_ONCE = [
     "",

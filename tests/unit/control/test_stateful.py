@@ -28,6 +28,7 @@ from tests.support.seeds import seeds
 from tests.unit.control.placements import DB, run
 from tests.unit.control.world import World
 
+pytestmark = [pytest.mark.promise("bound-replica"), pytest.mark.promise("single-writer")]
 SINGLETON = "service db label.hivewire.at-most-one=true"
 PREFER_B = "service filler replicas=3 constraints=node.id==a"
 

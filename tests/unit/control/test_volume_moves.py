@@ -28,6 +28,8 @@ from tests.support.seeds import seeds
 from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("bound-replica")
+
 A, B, C = map(NodeId, "abc")
 MOVE = VolumeMove("move", ("data",), A, B, "b")
 HELD = "no suitable node (volume data is being moved)"

@@ -15,6 +15,7 @@ from cluster.state.volumes import bindings_of
 from tests.unit.control.placements import DB, run, run_container
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("volume-restore")
 RESTORE = VolumeMove("restore", ("data",), NodeId(""), NodeId(""), "", is_restore=True)
 STEPS = (MoveStep.INSTALL, MoveStep.COMPLETE)
 

@@ -101,6 +101,7 @@ def calls_for_one_more(services: int, per_network: int, nodes: int) -> int:
     return calls.total
 
 
+@pytest.mark.promise("incremental-work")
 @pytest.mark.parametrize("per_network", [10, 1000])
 def test_one_more_service_takes_few_calls_for_each_existing_one(per_network: int) -> None:
     small, large = (calls_for_one_more(it, per_network, 5) for it in (10, 210))

@@ -236,6 +236,7 @@ async def test_join_fails_after_too_many_conflicts(tmp_path: Path) -> None:
         await Rivalry(tmp_path, defeats=100).join()
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_joins_are_rate_limited_per_address(tmp_path: Path) -> None:
     rivalry = Rivalry(tmp_path, defeats=0)
     for _ in range(JOINS_PER_ADDRESS):

@@ -27,6 +27,8 @@ from cluster.store.replica import Replica
 from tests.unit.dispatch.snapshots import N1, N2, snapshot_of, task
 from tests.unit.virtual_time import virtual
 
+pytestmark = pytest.mark.promise("network-isolation")
+
 W1, W2 = NetworkId("w1"), NetworkId("w2")
 EMPTY = snapshot_view.view_of(snapshot_of([task(1), task(2, N2)]))
 """N1 has a task on W1, and N2 one on W2."""

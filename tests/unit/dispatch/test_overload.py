@@ -124,6 +124,7 @@ async def fleet_in(state: Path) -> AsyncGenerator[Fleet]:
         running.cancel()
 
 
+@pytest.mark.promise("no-false-failure")
 @pytest.mark.parametrize(("lag_s", "turns"), [(1, 120), (4, 30), (60, 1), (600, 1)])
 @virtual
 async def test_starvation_ends_no_session_and_marks_no_node_down(
@@ -145,6 +146,7 @@ async def test_sessions_survive_starvation_without_a_leader(tmp_path: Path) -> N
         assert fleet.server.stats().sessions == fleet.server.stats().begun == len(NODES)
 
 
+@pytest.mark.promise("no-false-failure")
 @virtual
 async def test_sessions_survive_elections_but_not_isolation(tmp_path: Path) -> None:
     async with fleet_in(tmp_path) as fleet:
@@ -169,6 +171,7 @@ async def test_report_to_a_dead_leader_does_not_delay_the_next(tmp_path: Path) -
         assert fleet.reports > before
 
 
+@pytest.mark.promise("no-false-failure")
 @pytest.mark.parametrize("is_own_fault", [False, True])
 @virtual
 async def test_sessions_stay_open_while_raft_waits_for_a_busy_leader(
@@ -205,6 +208,7 @@ async def test_dead_node_is_down_as_soon_as_ever_once_overload_has_ended(tmp_pat
         assert fleet.were_down == {NODES[0]}
 
 
+@pytest.mark.promise("no-false-failure")
 @virtual
 async def test_dead_node_is_down_although_overload_continues(tmp_path: Path) -> None:
     async with fleet_in(tmp_path) as fleet:

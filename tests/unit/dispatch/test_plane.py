@@ -239,6 +239,7 @@ async def test_stale_manager_rejects_a_repeated_join_of_a_removed_node(world: Wo
             await join(*arguments, clock=world.clock)
 
 
+@pytest.mark.promise("membership")
 async def test_stale_manager_renews_a_demoted_node_as_a_worker(world: World) -> None:
     async with running(Manager(world)) as manager:
         demoted = world.certify(Role.MANAGER)
@@ -277,6 +278,7 @@ async def speak_raft(certified: Certified, manager: Manager) -> None:
     writer.close()
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("hosts", [FIVE_HOSTS[:1], FIVE_HOSTS])
 async def test_half_open_connections_do_not_lock_out_peers(
     world: World, hosts: Sequence[str]
@@ -311,6 +313,7 @@ async def test_half_open_connections_leave_no_memory_behind(world: World) -> Non
             gc.enable()
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_unauthenticated_connections_do_not_lock_out_peers(world: World) -> None:
     """The clients complete the TLS handshake and fill the pool for unauthenticated peers."""
     manager = Manager(world, limits=PortLimits(unauthenticated=8))
@@ -325,6 +328,7 @@ async def test_unauthenticated_connections_do_not_lock_out_peers(world: World) -
         await join_with(world, [manager.address], world.cluster.join_tokens.worker)
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_connections_are_limited_per_worker(world: World) -> None:
     manager = Manager(world)
     greedy, modest = world.certify(Role.WORKER), world.certify(Role.WORKER)
@@ -506,6 +510,7 @@ async def test_start_is_charged_for_the_ports_that_it_allocates(
     assert started >= created
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_container_request_waits_for_the_write_budget_of_its_node_only(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -523,6 +528,7 @@ async def test_container_request_waits_for_the_write_budget_of_its_node_only(
         assert {task.service_name for task in world.snapshot().tasks.values()} == {"box1", "box3"}
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_requests_count_against_the_share_of_their_worker_or_address(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -559,6 +565,7 @@ async def test_rejection_is_logged_on_behalf_of_its_client(
     assert all(clients)
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_websocket_ping_closes_the_session(world: World) -> None:
     manager, worker = Manager(world), world.certify(Role.WORKER)
     async with running(manager), http_session() as http:

@@ -100,6 +100,7 @@ async def test_ticket_is_valid_once_and_only_for_its_node() -> None:
             assert [it.closed_with is None for it in (thief, right, again)] == [False, True, False]
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_tunnels_are_limited_per_node() -> None:
     async def ask(node: NodeId, request: DialBack) -> None:
         group.create_task(tunnel_broker.accept(node, request.ticket, channel_pair()[0]))

@@ -103,6 +103,7 @@ from tests.unit.dispatch.worker_state import (
     container,
 )
 
+pytestmark = pytest.mark.promise("worker-input")
 ESCAPE = "\x1b]0;x\x07\x9b\n"
 HOSTILE: dict[type, list[object]] = {
     str: ["", ESCAPE, "\0", "{{", "x" * 30_000, f"::1%{ESCAPE}", SERVICE],

@@ -11,6 +11,7 @@ from cluster.model import task
 from cluster.model.task import TaskState, TaskStatus
 from cluster.runtime.base import Exit
 
+pytestmark = pytest.mark.promise("stored-formats")
 OOM_ERROR = "task: non-zero exit (137): out of memory: the task exceeded its memory limit"
 
 

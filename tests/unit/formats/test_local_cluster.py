@@ -19,6 +19,8 @@ from cluster.local.control import ControlRequest, send_request
 from cluster.local.host_network import reserve_network
 from cluster.model.errors import InvalidArgumentError, UnavailableError
 
+pytestmark = pytest.mark.promise("stored-formats")
+
 
 def test_layout_round_trips_through_its_file(tmp_path: Path) -> None:
     layout = replace(make_layout(tmp_path / "x", 1, 1), host_network=3, is_host_writable=True)

@@ -11,6 +11,7 @@ from cluster.model.protocol_level import LEVEL, PREVIOUS_LEVEL
 from cluster.model.task import Task, TaskState
 from tests.unit.control.snapshots import DATA, container_of, service_of, snapshot_of, task_of
 
+pytestmark = pytest.mark.promise("stored-formats")
 RANDOM_NAME = "0" * 64
 SHOP = {STACK_LABEL: "shop"}
 STACKED = service_of("db", labels=SHOP)

@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.previous_release import RELEASE, is_released, release_commit
 
+pytestmark = pytest.mark.promise("stored-formats")
 LATER = "9.0.0"
 DATE = "2027-01-02"
 

@@ -28,6 +28,8 @@ from tests.formats.samples import IMAGE, PASSWORD, VOLUME, replayed
 from tests.support.prerequisites import USER_NAMESPACES, requires
 from tests.unit.volumes.archive_process import ROOTLESS, describe, extracted, helper
 
+pytestmark = pytest.mark.promise("stored-formats")
+
 
 @pytest.fixture(params=recorded_versions())
 def samples(request: pytest.FixtureRequest, tmp_path: Path) -> Path:

@@ -17,6 +17,7 @@ from tests.formats.values import LEVEL_MODULE
 from tests.support import next_release
 from tests.support.previous_release import CHECKOUT, OLDEST_RELEASE, RELEASE
 
+pytestmark = pytest.mark.promise("stored-formats")
 PAGE = (CHECKOUT / "docs/development/formats.md").read_text()
 VERSIONS = re.findall(r"^\|[^|]+\| `([^`]+)` \| `([\w.]+)\.(\w+)` \|", PAGE, re.MULTILINE)
 

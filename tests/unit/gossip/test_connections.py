@@ -38,6 +38,7 @@ def test_limit_evicts_oldest_connection_when_holders_are_equal() -> None:
     assert [limit.add(f"host {number}", number) for number in range(6)] == [None] * 3 + [0, 1, 2]
 
 
+@pytest.mark.promise("daemon-shares")
 def test_limit_per_holder_is_enforced() -> None:
     limit = ConnectionLimit[int](10, per_holder_max=2)
     assert [limit.add("greedy", number) for number in range(4)] == [None, None, 0, 1]
@@ -55,6 +56,7 @@ def test_removed_connection_is_not_counted() -> None:
     assert len(limit) == 1
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("flood", ["2001:db8:bad::{:x}", "fe80::{:x}%eth0", "2001:db8::bad"])
 def test_ipv6_flood_evicts_and_delays_only_itself(flood: str) -> None:
     """The flood rotates through its /64, or comes from one address in the cluster's own /64."""

@@ -62,6 +62,7 @@ def test_responses_are_rate_limited_for_many_digests_in_one_packet(
     assert a.counters.responses_deferred > 500
 
 
+@pytest.mark.promise("daemon-shares")
 def test_digest_flood_does_not_block_responses_to_other_members(a: SimProtocol, z: Insider) -> None:
     b = make_protocol("b")
     b.attach("net", now=0.0)
@@ -76,6 +77,7 @@ def test_digest_flood_does_not_block_responses_to_other_members(a: SimProtocol, 
     assert "b" in [push.node_id for push in a.streams_to_send()]
 
 
+@pytest.mark.promise("daemon-shares")
 def test_streams_are_rate_limited_per_member(a: SimProtocol, z: Insider) -> None:
     pushed = 0
     for _ in range(100):
@@ -117,6 +119,7 @@ def _forged(number: int) -> Delta:
     return Delta(NODES, "z", _STAMP, number - 1, number, 0, (record,))
 
 
+@pytest.mark.promise("daemon-shares")
 def test_signature_checks_are_limited_per_frame_and_per_second(a: SimProtocol, z: Insider) -> None:
     before = a.counters.checked
 
@@ -158,6 +161,7 @@ def test_bucket_comparison_is_charged_by_number_of_members() -> None:
     assert a.counters.responses_deferred > 500
 
 
+@pytest.mark.promise("daemon-shares")
 def test_storage_per_member_is_bounded(a: SimProtocol, z: Insider) -> None:
     """The limits cover record count, total size, attached scopes and queued updates."""
     z.attach(a)
@@ -184,6 +188,7 @@ def test_history_of_busy_log_is_bounded() -> None:
     assert len(log.ahead) <= 1024
 
 
+@pytest.mark.promise("daemon-shares")
 def test_relayed_updates_do_not_displace_own_updates(a: SimProtocol, z: Insider) -> None:
     b = make_protocol("b")
     meet(a, b, also="z", now=1.0)
@@ -228,6 +233,7 @@ def _with_two_insiders() -> tuple[SimProtocol, Insider, Insider]:
     return a, y, z
 
 
+@pytest.mark.promise("daemon-shares")
 def test_suspect_flood_does_not_block_reports_of_other_members() -> None:
     a, y, z = _with_two_insiders()
     for first in range(0, 1000, 50):
@@ -238,6 +244,7 @@ def test_suspect_flood_does_not_block_reports_of_other_members() -> None:
     assert a.counters.suspicions == before + 1
 
 
+@pytest.mark.promise("daemon-shares")
 def test_hello_flood_does_not_block_address_changes_of_other_members() -> None:
     a, y, z = _with_two_insiders()
     for _ in range(60):

@@ -71,6 +71,7 @@ async def test_stream_is_aborted_when_another_node_answers(tmp_path: Path) -> No
         impostor.cancel()
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("hosts", [FIVE_HOSTS[:1], FIVE_HOSTS])
 async def test_half_open_connections_do_not_block_members(
     tmp_path: Path, hosts: Sequence[str]

@@ -1,5 +1,6 @@
 """Broadcast queues: priorities, transmit limits and the size limit."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -66,6 +67,7 @@ def test_overflow_drops_oldest_relayed_update_and_keeps_own() -> None:
     assert queues.take(5, {"net"}) == [b"own", b"11"]
 
 
+@pytest.mark.promise("daemon-shares")
 def test_relayed_records_of_one_node_have_a_share_across_scopes() -> None:
     queues, relayed = Queues(), Priority.RELAYED_RECORD
     queues.put("net", relayed, "first", b"modest", packets=1, owner="b")

@@ -76,6 +76,7 @@ def test_hung_store_fails_its_check_and_is_left_out_of_lookups(tmp_path: Path) -
             assert runner.run(read_local_names(store)) == {}
 
 
+@pytest.mark.promise("hung-disk")
 @requires(IMAGES)
 @pytest.mark.usefixtures("image_store")  # for its registry
 @pytest.mark.parametrize("status", ["Pulling", "Extracting", "Pull complete"])

@@ -197,6 +197,7 @@ def image(registry: LoopbackRegistry) -> str:
     return f"drafted/image@{packed.manifests[0].digest}"
 
 
+@pytest.mark.promise("image-digests")
 @pytest.mark.parametrize("is_canceled", [False, True])
 async def test_drafts_count_only_after_the_download(
     image_store: ImageStore, image: str, *, is_canceled: bool

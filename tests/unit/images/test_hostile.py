@@ -1,6 +1,6 @@
 """Hostile images, pulled from a real registry inside a throwaway root.
 
-docs/security/image-advisories.md maps published advisories to these tests.
+docs/security/defenses.md maps published advisories to these tests.
 """
 
 import encodings
@@ -59,6 +59,7 @@ async def test_devices_and_links_to_them_are_not_created(pull: Pull) -> None:
     assert names(image.layers[0]) == {"file"}
 
 
+@pytest.mark.promise("file-helpers")
 async def test_unpacker_runs_no_code_from_the_image(pull: Pull) -> None:
     code = b"import os; os.write(1, b'0'); os._exit(0)\n"
     entries = [
@@ -71,6 +72,7 @@ async def test_unpacker_runs_no_code_from_the_image(pull: Pull) -> None:
         await pull(layer(entries))
 
 
+@pytest.mark.promise("file-helpers")
 async def test_paths_and_links_stay_inside_the_layer(pull: Pull, canary: Path) -> None:
     lower = [symlink("absolute", "/"), symlink("relative", "../" * 20), symlink("s", str(canary))]
     upper = [
@@ -83,6 +85,7 @@ async def test_paths_and_links_stay_inside_the_layer(pull: Pull, canary: Path) -
     assert top_file(image, "canary/file").read_text() == "inside"
 
 
+@pytest.mark.promise("file-helpers")
 async def test_upper_layer_cannot_modify_a_shared_layer(pull: Pull) -> None:
     image = await pull(compressed(HONEST), layer([hard_link("link", "file"), Entry("file", b"x")]))
     shared = Path(image.layers[1]) / "file"
@@ -102,6 +105,7 @@ async def test_opaque_directory_keeps_only_its_own_layers_files(pull: Pull) -> N
     assert top_file(image, "a/b/old").is_char_device()
 
 
+@pytest.mark.promise("private-data-root")
 async def test_store_is_closed_to_other_users(pull: Pull, image_store: ImageStore) -> None:
     await pull(layer([directory("..", 0o777), Entry("setuid", mode=0o4755)]))
     modes = {it.stat().st_mode & 0o077 for it in image_store.directory.iterdir()}
@@ -125,6 +129,7 @@ INVALID: dict[str, Callable[[], bytes]] = {
 }
 
 
+@pytest.mark.promise("image-limits")
 @pytest.mark.parametrize("reason", INVALID)
 async def test_invalid_layer_is_rejected(pull: Pull, image_store: ImageStore, reason: str) -> None:
     with pytest.raises(ImageError, match=reason):
@@ -138,12 +143,14 @@ async def test_empty_and_unterminated_archives_are_accepted(pull: Pull) -> None:
     assert top_file(image).read_text() == "honest"
 
 
+@pytest.mark.promise("image-limits")
 async def test_layer_cannot_use_the_last_inodes(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "nr_inodes=4400")
     with pytest.raises(ImageError, match="no inodes left"):
         await pull(layer([Entry("d/" * 400 + "f")]))
 
 
+@pytest.mark.promise("image-limits")
 async def test_zstd_bomb_is_stopped_before_it_fills_the_disk(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=264m")
     content = archive([Entry("zeros", bytes(2**25))])
@@ -151,6 +158,7 @@ async def test_zstd_bomb_is_stopped_before_it_fills_the_disk(pull: Pull) -> None
         await pull(Layer(zstd.compress(content), Blob(content).digest, f"{TAR}+zstd"))
 
 
+@pytest.mark.promise("image-digests")
 @pytest.mark.parametrize("kind", ["", "+gzip", "+zstd"])
 async def test_false_diff_id_is_rejected(pull: Pull, kind: str) -> None:
     honest = compressed(HONEST, kind)
@@ -166,6 +174,7 @@ async def test_layer_is_shared_between_compressions(pull: Pull) -> None:
     assert (await pull(compressed(HONEST))).layers == (await pull(compressed(HONEST, ""))).layers
 
 
+@pytest.mark.promise("image-digests")
 async def test_blob_that_differs_from_its_digest_is_rejected(
     image_store: ImageStore, registry: Registry
 ) -> None:
@@ -177,18 +186,21 @@ async def test_blob_that_differs_from_its_digest_is_rejected(
     assert not image_store.blob(Blob(HONEST).digest).exists()
 
 
+@pytest.mark.promise("image-limits")
 async def test_repeated_opaque_markers_keep_the_layers_files(pull: Pull) -> None:
     files = [Entry(f"a/{number}") for number in range(100)]
     image = await pull(layer([*files, *[Entry("a/.wh..wh..opq")] * 100]))
     assert len(names(image.layers[0])) == 101
 
 
+@pytest.mark.promise("image-limits")
 async def test_download_is_stopped_when_disk_runs_low(pull: Pull) -> None:
     syscalls.mount("none", "/", "", syscalls.MS_REMOUNT, "size=258m")
     with pytest.raises(ImageError, match=r"failed to store image .*no space left"):
         await pull(compressed(bytes(4 * 2**20), ""))
 
 
+@pytest.mark.promise("image-digests")
 @pytest.mark.parametrize("attack", ["foreign layer", "path as digest", "nested index"])
 async def test_hostile_descriptor_is_rejected(
     image_store: ImageStore, registry: Registry, canary: Path, attack: str

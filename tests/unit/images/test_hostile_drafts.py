@@ -69,6 +69,7 @@ async def test_unlisted_layer_is_not_waited_for(image_store: ImageStore, tmp_pat
             assert not list(top.glob("drafts/*/*/diff"))
 
 
+@pytest.mark.promise("file-helpers")
 def test_helper_ends_with_the_daemon(tmp_path: Path) -> None:
     helper = helper_command("cluster.images.unpack", "draft", str(tmp_path))
     reader, writer = os.pipe()

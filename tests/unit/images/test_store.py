@@ -163,6 +163,7 @@ async def test_daemons_can_write_same_tag_concurrently(store: ImageStore) -> Non
     assert store.find("shop/web:1")
 
 
+@pytest.mark.promise("registry-client")
 async def test_login_is_sent_only_to_its_registry(
     store: ImageStore, registry: LoopbackRegistry
 ) -> None:
@@ -186,6 +187,7 @@ async def test_stored_image_is_used_after_credentials_expire(
         await store.ensure(f"{name}:2", expired)
 
 
+@pytest.mark.promise("image-available")
 async def test_restart_does_not_contact_the_registry(
     store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,6 +196,7 @@ async def test_restart_does_not_contact_the_registry(
     assert await store.ensure("nginx:1.27", is_restart=True) == image
 
 
+@pytest.mark.promise("image-available")
 async def test_stored_image_stands_in_for_a_silent_registry(
     store: ImageStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

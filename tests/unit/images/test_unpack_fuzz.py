@@ -5,6 +5,7 @@ import tarfile
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
 
@@ -37,6 +38,7 @@ def changes(*tops: Path) -> list[tuple[str, int]]:
     return sorted((it.name, it.status.st_ctime_ns) for top in tops for it in walk(top, print))
 
 
+@pytest.mark.promise("file-helpers")
 def test_generated_archive_changes_only_its_own_layer(tmp_path: Path, canary: Path) -> None:
     store = tmp_path / "layers"
     store.mkdir()

@@ -59,6 +59,7 @@ def run_program(program: str) -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(command, capture_output=True, env=ENVIRONMENT, check=False)
 
 
+@pytest.mark.promise("file-helpers")
 @pytest.mark.parametrize("root", ["image_root('root')", "task_root({task})"])
 def test_confined_process_has_only_file_access_to_its_root(task: int, root: str) -> None:
     with paused_after(HELPER.format(root=root.format(task=task))) as pid:
@@ -123,6 +124,7 @@ def test_helper_has_the_builtin_locale_and_prints_only_a_plain_error() -> None:
     assert run_program(NOISY).stderr == b"ValueError: locale C??[2J\n"
 
 
+@pytest.mark.promise("file-helpers")
 @pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
 def test_cp_stays_inside_task_and_creates_no_devices(
     task: int, tmp_path: Path, canary: Path, compress: Callable[[bytes], bytes]
@@ -144,6 +146,7 @@ async def test_socket_renewal_replaces_the_mount_in_the_task(tmp_path: Path) -> 
         assert await asyncio.to_thread(Path(f"/proc/{pid}/root/socket").read_text) == "new"
 
 
+@pytest.mark.promise("file-helpers")
 async def test_socket_renewal_does_not_unmount_other_mounts(task: int, tmp_path: Path) -> None:
     (tmp_path / "root/socket").symlink_to("/protected")
     (tmp_path / "api").touch()
@@ -186,6 +189,7 @@ for attempt in (socket.socket, os.fork, lambda: os.kill(1, 0), lambda: syscalls.
 """
 
 
+@pytest.mark.promise("file-helpers")
 def test_file_helper_has_no_sockets_processes_or_namespaces(tmp_path: Path) -> None:
     with paused_after(FILTERED):
         assert (tmp_path / "file").exists()

@@ -38,6 +38,7 @@ def test_round_trip_preserves_tree_except_set_id_bits(tmp_path: Path) -> None:
     assert (copy / "soft").readlink() == Path("/bin/su")
 
 
+@pytest.mark.promise("file-helpers")
 @given(st.lists(st.tuples(KINDS, PATHS, PATHS), max_size=6))
 @example([(REGTYPE, "a", ""), (REGTYPE, "..", ""), (REGTYPE, "../kept", "")])
 @example([(SYMTYPE, "a", "."), (REGTYPE, "a/b", ""), (SYMTYPE, "a", ".."), (REGTYPE, "a/kept", "")])
@@ -77,6 +78,7 @@ def test_pack_skips_file_deleted_concurrently(tmp_path: Path) -> None:
         assert archive.getnames() == ["top", "top/a", "top/c"]
 
 
+@pytest.mark.promise("file-helpers")
 def test_special_file_swapped_in_is_not_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +93,7 @@ def test_special_file_swapped_in_is_not_written(
             unpack_untrusted(io.BytesIO(stream.getvalue()), Destination(target, "top", tmp_path))
 
 
+@pytest.mark.promise("complete-output")
 def test_cut_stream_keeps_the_previous_file(tmp_path: Path) -> None:
     file, stream = tmp_path / "file", io.BytesIO()
     file.write_bytes(bytes(300_000))

@@ -100,6 +100,7 @@ def test_name_means_the_stacks_service_then_any_service_and_never_a_guest(
     }
 
 
+@pytest.mark.promise("access-policy")
 def test_derived_job_is_admitted_while_it_names_a_caller() -> None:
     view = None
     for parent, is_admitted in (("shop_web", False), ("shop_api", True), ("shop_web", False)):

@@ -35,6 +35,7 @@ def test_resource_is_low_at_or_below_its_threshold(
     assert ResourceSample(resource, limit - free, limit).is_low == is_low
 
 
+@pytest.mark.promise("node-conditions")
 def test_condition_does_not_flap() -> None:
     tracker = ConditionTracker()
 

@@ -1,4 +1,4 @@
-"""One test for each class of docs/security/runtime-advisories.md. Attacks target only canaries."""
+"""One test for each class of docs/security/defenses.md. Attacks target only canaries."""
 
 import asyncio
 import contextlib
@@ -39,6 +39,7 @@ def assert_untouched(outside: Path) -> None:
     assert (outside / "ptmx").read_text() == "canary"
 
 
+@pytest.mark.promise("user-lookup")
 @requires(OTHER_USERS)
 @every_image
 async def test_numeric_user_is_not_a_name(harness: Harness, kind: str) -> None:
@@ -49,6 +50,7 @@ async def test_numeric_user_is_not_a_name(harness: Harness, kind: str) -> None:
     assert await harness.execute(await harness.start(kind), SHOW_IDS, user="5:6") == expected
 
 
+@pytest.mark.promise("user-lookup")
 @requires(OTHER_USERS)
 async def test_group_id_does_not_overflow(harness: Harness) -> None:
     (harness.root / "etc/passwd").write_text("app:x:5:6::/:\n")
@@ -56,6 +58,7 @@ async def test_group_id_does_not_overflow(harness: Harness) -> None:
     assert (await harness.run("container", SHOW_IDS, user="app")).endswith("Groups: 6\n")
 
 
+@pytest.mark.promise("user-lookup")
 @pytest.mark.parametrize("name", ["passwd", "group"])
 async def test_fifo_as_account_file_does_not_block(harness: Harness, name: str) -> None:
     fifo = harness.root / "etc" / name
@@ -68,6 +71,7 @@ async def test_fifo_as_account_file_does_not_block(harness: Harness, name: str) 
         os.close(os.open(fifo, os.O_RDWR))  # releases a blocked reader
 
 
+@pytest.mark.promise("mount-points")
 async def test_account_file_cannot_link_to_host(harness: Harness, outside: Path) -> None:
     (outside / "passwd").write_text("root:x:0:0::/canary:\n")
     task = await harness.start("directory")
@@ -76,6 +80,7 @@ async def test_account_file_cannot_link_to_host(harness: Harness, outside: Path)
         await harness.execute(task, "echo $HOME", user="0")
 
 
+@pytest.mark.promise("task-isolation")
 @every_kind
 async def test_no_descriptor_is_inherited(harness: Harness, kind: str) -> None:
     script = "ls /proc/$$/fd; true"
@@ -83,6 +88,7 @@ async def test_no_descriptor_is_inherited(harness: Harness, kind: str) -> None:
     assert await harness.execute(await harness.start(kind), script) == "0\n1\n2\n"
 
 
+@pytest.mark.promise("task-isolation")
 async def test_working_directory_cannot_be_outside_root(harness: Harness, outside: Path) -> None:
     script = f"cat {'../' * 20}{outside}/ptmx"
     task = await harness.start("directory")
@@ -114,6 +120,7 @@ def writable_host_devices(directory: Path, *names: str) -> list[Path]:
     ]
 
 
+@pytest.mark.promise("mount-points")
 @pytest.mark.parametrize("name", ["dev", "proc", "sys"])
 async def test_kernel_directory_cannot_be_symlink(
     harness: Harness, outside: Path, name: str
@@ -126,6 +133,7 @@ async def test_kernel_directory_cannot_be_symlink(
     assert_untouched(outside)
 
 
+@pytest.mark.promise("mount-points")
 @pytest.mark.parametrize("volume", ["/dev", "//dev", "/etc/../proc", "/sys"])
 async def test_image_volume_cannot_replace_kernel_directory(
     harness: Harness, outside: Path, volume: str
@@ -140,6 +148,7 @@ async def test_image_volume_cannot_replace_kernel_directory(
     assert output.split() == FILE_SYSTEMS.split()
 
 
+@pytest.mark.promise("mount-points")
 @every_image
 @pytest.mark.parametrize("target", ["/", "/dev", "/proc/sys"])
 async def test_symlink_cannot_redirect_mount(harness: Harness, kind: str, target: str) -> None:
@@ -148,6 +157,7 @@ async def test_symlink_cannot_redirect_mount(harness: Harness, kind: str, target
         await harness.start(kind, mounts=(Mount(MountKind.TMPFS, "/data"),))
 
 
+@pytest.mark.promise("mount-points")
 async def test_symlink_in_volume_cannot_replace_dev(harness: Harness, outside: Path) -> None:
     shared = outside.with_name("shared")
     shared.mkdir()
@@ -160,6 +170,7 @@ async def test_symlink_in_volume_cannot_replace_dev(harness: Harness, outside: P
     assert_untouched(outside)
 
 
+@pytest.mark.promise("mount-points")
 async def test_symlink_in_volume_cannot_replace_root(harness: Harness, outside: Path) -> None:
     (outside / "link").symlink_to("/")
     for name in ("dev", "proc", "sys"):
@@ -178,6 +189,7 @@ async def test_command_line_of_task_is_truncated(harness: Harness) -> None:
     assert len(processes_of(harness.runtime.pid(task.task_id))[0].command) < 10_000
 
 
+@pytest.mark.promise("mount-points")
 @pytest.mark.parametrize("create", ["file", "directory"])
 def test_mount_point_race_creates_nothing_outside(
     tmp_path: Path, outside: Path, monkeypatch: pytest.MonkeyPatch, create: str
@@ -194,12 +206,14 @@ def test_mount_point_race_creates_nothing_outside(
     assert_untouched(outside)
 
 
+@pytest.mark.promise("mount-points")
 async def test_exec_terminal_ignores_replaced_ptmx(harness: Harness, outside: Path) -> None:
     task = await harness.start("directory")
     assert await harness.execute(task, f"ln -sf /proc/1/root{outside}/ptmx /dev/ptmx") == ""
     assert await harness.execute(task, "echo ok", has_tty=True) == "ok\r\n"
 
 
+@pytest.mark.promise("task-isolation")
 @every_kind
 async def test_sys_and_cgroups_are_read_only(harness: Harness, kind: str) -> None:
     script = "grep -E ' /sys(/fs/cgroup)? ' /proc/self/mounts"
@@ -221,6 +235,7 @@ zygote.main(sys.argv[1:], sys.orig_argv)
 """
 
 
+@pytest.mark.promise("file-helpers")
 @every_image
 async def test_lazy_import_does_not_load_code_from_task(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, kind: str

@@ -23,6 +23,7 @@ def unified(tmp_path: Path, controllers: str) -> Path:
     return mount
 
 
+@pytest.mark.promise("node-shares")
 def test_v2_is_detected_and_limits_are_written(tmp_path: Path, own: Path) -> None:
     mount = unified(tmp_path, "cpuset cpu io memory pids")
     cgroups = Cgroups.detect(mount, own)
@@ -109,6 +110,7 @@ def test_default_pids_limit_scales_with_host_limit(
     assert default_pids_max(tmp_path) == limit
 
 
+@pytest.mark.promise("node-shares")
 def test_tasks_together_leave_a_quarter_of_the_pids(tmp_path: Path) -> None:
     (tmp_path / "pids.max").write_text("max")
     Cgroups(2, (tmp_path,)).create("task", memory_bytes_max=0, nano_cpus_max=0, pids_max=0)

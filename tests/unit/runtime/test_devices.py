@@ -33,6 +33,7 @@ def disk(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     subprocess.run(["losetup", "--detach", device], check=True)
 
 
+@pytest.mark.promise("devices")
 @pytest.mark.parametrize("kind", KINDS)
 async def test_device_cgroup_denies_disk_to_task_and_exec(
     harness: Harness, cgroups: Cgroups, disk: int, kind: str

@@ -14,6 +14,8 @@ from cluster.runtime.supervised import SupervisedRuntime
 from tests.unit.polling import wait_until
 from tests.unit.runtime.run_specs import FOREVER, run_spec
 
+pytestmark = pytest.mark.promise("daemon-restart")
+
 
 @pytest.mark.parametrize(
     ("free", "layers", "victim"),

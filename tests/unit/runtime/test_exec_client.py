@@ -134,6 +134,7 @@ async def server_of(task: Task, spec: ExecSpec) -> int:
         await command.close()
 
 
+@pytest.mark.promise("exec-cleanup")
 async def test_exec_server_is_reused_and_keeps_nothing_of_the_task(task: Task) -> None:
     secret = uuid.uuid4().hex
     spec = ExecSpec((*SHELL, f"cat # {secret}"), environment=(("PASSWORD", secret),))
@@ -176,6 +177,7 @@ async def test_exec_terminal_supports_resize_and_signals(task: Task) -> None:
     await command.close()
 
 
+@pytest.mark.promise("exec-cleanup")
 async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
     command = await task.runtime.execute(task.run_spec, ExecSpec(("sleep", "1000")))
     pidfd = syscalls.pidfd_open(command.pid)
@@ -190,6 +192,7 @@ async def test_exec_is_killed_when_client_disconnects(task: Task) -> None:
 only_host = pytest.mark.parametrize("task", ["host"], indirect=True)
 
 
+@pytest.mark.promise("cut-input")
 @only_host
 async def test_no_child_takes_cut_input_for_its_end(task: Task) -> None:
     """The pipeline is killed. A child in another session outlives it, and reads no EOF."""
@@ -229,6 +232,7 @@ async def test_written_input_is_not_left_in_the_daemon(task: Task) -> None:
     os.close(stdin)
 
 
+@pytest.mark.promise("exec-cleanup")
 @only_host
 async def test_exec_that_the_task_stops_before_execve_is_killed(
     task: Task, monkeypatch: pytest.MonkeyPatch
@@ -268,6 +272,7 @@ async def test_exit_code_arrives_although_the_request_was_not_read_completely(
     await command.close()
 
 
+@pytest.mark.promise("exec-cleanup")
 @only_host
 async def test_canceled_exec_leaks_no_descriptor(task: Task) -> None:
     """An image can give its health check a timeout of one millisecond."""
@@ -301,6 +306,7 @@ async def test_exec_uses_image_working_directory_and_environment(task: Task) -> 
         assert await task.run("pwd; echo $COLOR") == (0, "/srv\nblue\n")
 
 
+@pytest.mark.promise("task-isolation")
 async def test_shim_interpreter_is_on_read_only_mount(task: Task) -> None:
     flags = os.statvfs(f"/proc/{task.runtime.pid(task.run_spec.task_id)}/exe").f_flag
     assert flags & os.ST_RDONLY

@@ -26,7 +26,7 @@ from tests.support.disks import SECOND_DISK, SecondDisk, private_event_loop, sec
 from tests.support.prerequisites import requires
 from tests.unit.polling import wait_until
 
-pytestmark = requires(SECOND_DISK)
+pytestmark = [pytest.mark.promise("hung-disk"), requires(SECOND_DISK)]
 
 NAS = Path("/var/spool/nas")
 """A place where `host` tasks see other disks."""

@@ -63,6 +63,7 @@ CHANGES = st.lists(st.sampled_from(list(FIELDS)), min_size=1, max_size=2, unique
 )
 
 
+@pytest.mark.promise("image-limits")
 @requires(CONTAINERS)
 @settings(deadline=None)
 @given(CHANGES)

@@ -17,6 +17,8 @@ from tests.support.disks import SECOND_DISK, SecondDisk, private_mounts, second_
 from tests.support.prerequisites import CONTAINERS, requires
 from tests.unit.runtime.harness import Harness
 
+pytestmark = pytest.mark.promise("missing-disk")
+
 
 @requires(SECOND_DISK, CONTAINERS)
 def test_bound_task_never_starts_in_the_bare_mount_point(tmp_path: Path, tools: Path) -> None:

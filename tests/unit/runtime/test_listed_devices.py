@@ -66,6 +66,7 @@ def errors(output: str) -> list[str]:
     return [line.rpartition(": ")[2] for line in output.splitlines()]
 
 
+@pytest.mark.promise("devices")
 @pytest.mark.parametrize("kind", KINDS)
 @needs_device_access
 async def test_only_listed_devices_open(

@@ -77,6 +77,7 @@ def test_long_lines_are_split_without_loss(chunks: list[bytes], filler: int) -> 
     assert all(len(line) <= LINE_BYTES_MAX for line in lines)
 
 
+@pytest.mark.promise("node-shares")
 def test_rotation_keeps_newest_output_in_two_files(tmp_path: Path) -> None:
     writer = LogWriter(str(tmp_path), file_bytes_max=1000)
     for number in range(500):
@@ -121,6 +122,7 @@ def test_slow_reader_keeps_order_and_newest_lines(tmp_path: Path) -> None:
     assert seen[-1] == b"000099\n"
 
 
+@pytest.mark.promise("complete-output")
 @given(st.lists(st.integers(1, 20), max_size=8))
 @example([20, 1, 8, 20])
 def test_reader_gets_a_notice_exactly_where_lines_are_missing(bursts: list[int]) -> None:
@@ -243,6 +245,7 @@ def run_in_place(directory: Path, number: int, *, code: int = 1, duration_s: flo
     restart.clear(directory)
 
 
+@pytest.mark.promise("crash-logs")
 def test_first_failure_survives_restarts_in_place_and_rotation(tmp_path: Path) -> None:
     def kept() -> list[int]:
         return [int(line.data) for line in read_directory(tmp_path)]

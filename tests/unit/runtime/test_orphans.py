@@ -17,6 +17,7 @@ from cluster.runtime.base import Exec, ExecSpec, RunSpec
 from tests.unit.polling import wait_until
 from tests.unit.runtime.harness import Harness
 
+pytestmark = pytest.mark.promise("no-orphans")
 SCRIPTS = {
     "child": "sh -c 'echo; exec sleep 1000' || exit 1",
     "pipeline": "sleep 1000 | cat | sh -c 'echo; exec cat'",

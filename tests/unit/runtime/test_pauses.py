@@ -14,6 +14,7 @@ from cluster.runtime.stats import processes_of
 from tests.support.deadlines import PROMPT_S
 from tests.unit.runtime.run_specs import run_spec
 
+pytestmark = pytest.mark.promise("volume-export")
 BUSY = ("sh", "-c", "echo ready; while true; do sleep 0.01; done")
 
 

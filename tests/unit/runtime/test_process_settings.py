@@ -24,6 +24,7 @@ for it in sys irq bus fs; do grep -c " /proc/$it ro" /proc/self/mountinfo; done
 """
 
 
+@pytest.mark.promise("task-isolation")
 @pytest.mark.parametrize("user", ["0:0", "4000:4001"])
 async def test_all_kinds_of_task_and_exec_have_equal_settings(harness: Harness, user: str) -> None:
     (harness.root / "etc/passwd").write_text("root:x:0:0::/root:\n")

@@ -11,9 +11,13 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from cluster.model.syntax.capability_names import NAMES
 from cluster.runtime.seccomp import oci_profile
 from tests.support.prerequisites import INSTALL, Prerequisite, requires
+
+pytestmark = pytest.mark.promise("seccomp")
 
 type Json = dict[str, Any]
 PROFILE = Path("/usr/share/containers/seccomp.json")

@@ -17,6 +17,7 @@ from cluster.model.service import ServiceSpec, TaskSpec
 from tests.support.prerequisites import OTHER_USERS, X86_CALLS, requires
 from tests.unit.runtime.harness import Harness
 
+pytestmark = pytest.mark.promise("seccomp")
 OPEN_SOCKETS = """
 import ctypes, socket, sys
 from cluster.linux import syscalls

@@ -160,6 +160,7 @@ async def test_exec_processes_are_not_counted_twice_with_cgroup_v2(tmp_path: Pat
     assert (await reader.read(["t"]))["t"].written_bytes == 50
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_clients_share_one_measurement(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ from cluster.state.sites import peers_of
 from cluster.state.snapshot import Snapshot
 from tests.unit.state.objects import W1, WEB, after, service, then
 
+pytestmark = pytest.mark.promise("https-backends")
 PAIR = SecretOrConfig(FileId("pair"), FileKind.SECRET, "pair", b"")
 
 

@@ -25,6 +25,8 @@ from cluster.store.proposer import Proposer
 from cluster.store.replica import Replica
 from tests.fakes.consensus import LocalConsensus
 
+pytestmark = pytest.mark.promise("rolling-upgrade")
+
 
 class Color(StrEnum):
     RED = "red"

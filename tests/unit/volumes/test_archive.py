@@ -27,7 +27,7 @@ from tests.unit.prepared_helpers import failing
 from tests.unit.volumes.archive_process import ROOTLESS, Snapshot, describe, helper
 from tests.unit.volumes.exports import MANIFEST, SMALL, TOP, archive_of, member
 
-pytestmark = pytest.mark.usefixtures("canary")
+pytestmark = [pytest.mark.promise("volume-move"), pytest.mark.usefixtures("canary")]
 ACL = struct.pack("<I" + "HHi" * 5, 2, 1, 7, -1, 2, 5, 0, 4, 5, -1, 16, 5, -1, 32, 0, -1)
 CAPABILITY = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
 
@@ -124,6 +124,7 @@ def create(kind: str, path: Path, text: str) -> None:
             os.truncate(path, 100_001)
 
 
+@pytest.mark.promise("volume-export")
 @requires(USER_NAMESPACES)
 @settings(
     max_examples=max(1, settings().max_examples // 5),  # each one starts four processes

@@ -44,6 +44,7 @@ def layer(tmp_path: Path) -> Path:
     return tmp_path / "layer"
 
 
+@pytest.mark.promise("private-data-root")
 def test_volumes_are_closed_to_other_users_when_data_root_is_open(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     catalog = Catalog(tmp_path, lambda: 1.0)

@@ -20,6 +20,7 @@ from cluster.model.templates import is_template
 from cluster.volumes.shipped_copies import ShippedFile, update_copies
 from tests.support.prerequisites import OTHER_USERS, requires
 
+pytestmark = pytest.mark.promise("data-stays-mounted")
 OWN = (os.getuid(), os.getgid())
 
 

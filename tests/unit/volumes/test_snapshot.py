@@ -18,7 +18,7 @@ from tests.unit.volumes.archive_process import ROOTLESS, Snapshot, describe, ext
 from tests.unit.volumes.exports import decode
 from tests.unit.volumes.writers import ACL, Writer, overwrite, writing
 
-pytestmark = requires(NAMESPACES)
+pytestmark = [pytest.mark.promise("volume-export"), requires(NAMESPACES)]
 LARGE = Random(1).randbytes(2**21 + 100)
 SETTLED = "import cluster.volumes.snapshot as it; it.SETTLE_S = 0.03"
 """Lets files settle at once, because no program can set a ctime back."""

@@ -72,6 +72,7 @@ async def test_empty_volume_is_filled_from_image_once(
     assert (path / "kept").read_text() == "the task's"
 
 
+@pytest.mark.promise("file-helpers")
 @needs_root
 async def test_image_symlink_cannot_copy_host_files(store: VolumeStore, layers: list[str]) -> None:
     volume = await attach(store, "task", "settings")
@@ -181,6 +182,7 @@ async def test_copy_keeps_links_and_modes_but_no_devices(
     assert (volume.path / "link").stat().st_mtime == 2
 
 
+@pytest.mark.promise("file-helpers")
 @pytest.mark.parametrize("link", ["/canary", "../" * 20 + "canary"], ids=["absolute", "relative"])
 def test_copy_cannot_follow_link_out_of_volume(tmp_path: Path, canary: Path, link: str) -> None:
     """Another task of the volume has replaced a directory with a link."""

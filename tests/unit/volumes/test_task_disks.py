@@ -27,7 +27,7 @@ from tests.support.prerequisites import requires
 from tests.unit.polling import wait_until
 from tests.unit.volumes.archive_process import helper
 
-pytestmark = requires(SECOND_DISK)
+pytestmark = [pytest.mark.promise("missing-disk"), requires(SECOND_DISK)]
 LAYOUTS = [
     "bind",
     "bind below",

@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -115,6 +116,7 @@ async def test_refresh_only_scans_unchanged_records() -> None:
     assert many[1] - few[1] < 50 * 9
 
 
+@pytest.mark.promise("incremental-work")
 @virtual
 async def test_plan_is_computed_only_if_gossip_changes_its_inputs(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)

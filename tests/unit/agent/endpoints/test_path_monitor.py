@@ -62,6 +62,7 @@ async def probing(peers: int) -> AsyncGenerator[Tunnels]:
         running.cancel()
 
 
+@pytest.mark.promise("failover")
 @pytest.mark.parametrize(("peers", "within_s"), [(2, 7), (20, 9), (50, 13), (100, 13), (200, 21)])
 @virtual
 async def test_broken_path_is_found_and_recovers_in_time(peers: int, within_s: int) -> None:
@@ -75,6 +76,7 @@ async def test_broken_path_is_found_and_recovers_in_time(peers: int, within_s: i
         assert tunnels.changes == 2
 
 
+@pytest.mark.promise("failover")
 @virtual
 async def test_cost_of_probes_is_limited_in_any_cluster() -> None:
     costs = list[tuple[int, int, int]]()
@@ -89,6 +91,7 @@ async def test_cost_of_probes_is_limited_in_any_cluster() -> None:
     assert costs[3][2] < 1.1 * costs[2][2]
 
 
+@pytest.mark.promise("failover")
 @virtual
 async def test_peer_is_rarely_avoided_at_five_percent_loss() -> None:
     peers, duration_s = 10, 1200
@@ -98,6 +101,7 @@ async def test_peer_is_rarely_avoided_at_five_percent_loss() -> None:
     assert tunnels.avoided_s < 0.002 * peers * duration_s
 
 
+@pytest.mark.promise("failover")
 @virtual
 async def test_stalled_daemon_counts_replies_but_no_misses() -> None:
     async with probing(2) as tunnels:

@@ -43,6 +43,7 @@ from tests.unit.agent.objects import (
 )
 from tests.unit.agent.plan.plan_inputs import site
 
+pytestmark = pytest.mark.promise("incremental-work")
 NAMES = ("web", "db", "DB", "tasks.db", "tasks.tasks.db", "db.my-net1", *"efghijklmnopqrst")
 """Includes names that collide only after the planner has derived others from them."""
 SERVICES = [ServiceId(f"s{n}") for n in range(4)]

@@ -3,12 +3,15 @@
 from dataclasses import replace
 from ipaddress import IPv4Address
 
+import pytest
+
 from tests.unit.agent.objects import B, C, endpoint
 from tests.unit.agent.plan.plan_inputs import overlay, planned, view
 
 LEARNED = IPv4Address("198.51.100.2")
 
 
+@pytest.mark.promise("nat")
 def test_only_wireguard_uses_a_learned_address() -> None:
     seen = view(endpoint(B, 2))
     nodes = tuple(replace(it, tunnel_key=bytes([it.index]) * 32) for it in seen.info.nodes)

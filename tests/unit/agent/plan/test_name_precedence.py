@@ -17,6 +17,7 @@ from tests.unit.agent.objects import B, network, record
 from tests.unit.agent.plan.name_lookups import container, resolve
 from tests.unit.dataplane.dns.names import received
 
+pytestmark = pytest.mark.promise("worker-containers")
 SERVICE = replace(record(1), aliases=("shop",))
 NAMES = ("web", "tasks.web", "shop", "tasks.shop", SERVICE.task_name)
 QUERIES = (*NAMES, *(f"{name}.my-net1" for name in NAMES))

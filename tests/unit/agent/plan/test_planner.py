@@ -205,6 +205,7 @@ def test_service_name_resolves_to_serving_tasks_if_any() -> None:
     assert names(seen)[f"web.2.{task(2).id}"] == ["10.0.1.12"]
 
 
+@pytest.mark.promise("network-isolation")
 def test_task_on_only_internal_networks_has_no_egress() -> None:
     seen = view()
     inside = allocated(replace(seen.assignment, networks={NET: network(internal=True)}))
@@ -486,6 +487,7 @@ def test_backend_port_is_open_to_all_nodes_only_for_unrestricted_passthrough() -
         assert plan.excluded_nodes == {it.index for it in others}
 
 
+@pytest.mark.promise("worker-containers")
 @pytest.mark.parametrize("is_stranded", [False, True])
 def test_replayed_container_of_a_node_outside_the_attach_constraint_is_ignored(
     *, is_stranded: bool

@@ -24,6 +24,7 @@ from dataplane.addressing import GATEWAY_POOL, gateway_subnet
 from dataplane.driver import Listener
 from tests.unit.agent.objects import INDEX, A, B, C, assignment, info, published, service, task
 
+pytestmark = pytest.mark.promise("restricted-ports")
 OFFICE = Access(sources=("203.0.113.0/28",))
 BOUND = Access(addresses=("10.0.0.5/32",))
 

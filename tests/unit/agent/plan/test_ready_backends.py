@@ -33,6 +33,7 @@ def backends(
     return [str(address) for address in overlay(seen).services[0].backends]
 
 
+@pytest.mark.promise("readiness")
 @pytest.mark.parametrize("phase", Phase)
 def test_unready_replica_is_no_last_resort_in_any_phase(phase: Phase) -> None:
     seen = replace(view(replica(B, NOT_READY, phase)), phases={ONE.id: phase})
@@ -48,6 +49,7 @@ def test_only_ready_replica_is_used_even_if_impaired_or_on_a_suspected_node(phas
     assert backends(seen, restarting=frozenset({B})) == [ON_B]
 
 
+@pytest.mark.promise("readiness")
 @pytest.mark.parametrize("phase", [Phase.SERVING, Phase.UNHEALTHY])
 def test_frozen_result_yields_to_a_current_one(phase: Phase) -> None:
     current = replica(C, READY, phase)

@@ -25,6 +25,7 @@ from tests.unit.agent.plan.name_lookups import container, resolve
 from tests.unit.dataplane.dns.names import names_of, received
 from tests.unit.dataplane.dns.sample_plan import question
 
+pytestmark = [pytest.mark.promise("own-name"), pytest.mark.promise("service-names")]
 DB_VIP = IPv4Address("10.0.1.3")
 DB = DirectoryEntry("DB", str(DB_VIP), ("store",), ("db-1",), allocation=5000)
 CLIENT = task(1, networks=("net1", "net2"))

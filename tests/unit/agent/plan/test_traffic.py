@@ -15,6 +15,7 @@ from dataplane.driver import PeerPath
 from tests.unit.agent.objects import NET, WEB, B, C, endpoint
 from tests.unit.agent.plan.plan_inputs import ONE, losing, names, overlay, planned, site, view
 
+pytestmark = pytest.mark.promise("failover")
 ONLY_B = frozenset({B})
 VXLAN_TO_B, VXLAN_TO_C = PeerPath(B, 2, is_encrypted=False), PeerPath(C, 3, is_encrypted=False)
 WIREGUARD_TO_B = PeerPath(B, 2, is_encrypted=True)
@@ -179,6 +180,7 @@ def test_dnsrr_name_keeps_a_replica_without_listener() -> None:
     assert names(view(*replicas))["rr"] == [ON_B, ON_C]
 
 
+@pytest.mark.promise("readiness")
 def test_all_replicas_are_used_when_each_is_unreachable_or_does_not_listen() -> None:
     seen = view(endpoint(B, 2), endpoint(C, 3, Phase.NOT_LISTENING))
     seen = replace(breaking(seen, VXLAN_TO_B), phases={ONE.id: Phase.NOT_LISTENING})

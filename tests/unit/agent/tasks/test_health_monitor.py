@@ -298,6 +298,7 @@ async def monitor_all(tasks: Sequence[Counted], duration_s: float) -> None:
             monitor.cancel()
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.parametrize(
     ("count", "chunks", "start_s"), [(30, 0, 0.0), (2, 20_000, 0.0), (CHECKS_MAX, 0, 30.0)]
 )

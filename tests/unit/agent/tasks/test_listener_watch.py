@@ -63,6 +63,7 @@ async def running(bench: Bench, told: Assignment) -> AsyncGenerator[TaskManager]
         yield task_manager
 
 
+@pytest.mark.promise("readiness")
 @virtual
 async def test_replica_is_passed_over_while_its_listener_is_closed(tmp_path: Path) -> None:
     bench = Bench(tmp_path, B)
@@ -119,6 +120,7 @@ def nodes_by_port(bench: Bench) -> list[list[int]]:
     return [[it.node_index for it in port.backends] for port in bench.driver.plan.ports]
 
 
+@pytest.mark.promise("readiness")
 @pytest.mark.parametrize("before", [{HTTP, ADMIN}, {HTTP}], ids=["closed", "never opened"])
 @virtual
 async def test_replica_is_passed_over_only_for_its_closed_port(

@@ -36,6 +36,7 @@ from tests.unit.agent.objects import (
 from tests.unit.polling import wait_until
 from tests.unit.virtual_time import virtual
 
+pytestmark = pytest.mark.promise("no-quorum")
 SECRET = FileReference(FileId("secret"), "secret", "secret")
 
 

@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import aiohttp
+import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_open
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
@@ -52,6 +53,7 @@ async def test_tcp_address_serves_only_metrics(tmp_path: Path) -> None:
                 assert await response.json() == {"message": "page not found"}
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_scrape_succeeds_when_idle_clients_exceed_connection_limit(tmp_path: Path) -> None:
     port = free_port()
     async with AsyncExitStack() as stack:

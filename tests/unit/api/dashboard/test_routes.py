@@ -6,6 +6,8 @@ import json
 import socket
 from dataclasses import replace
 
+import pytest
+
 from cluster.api.dashboard.collector import CONNECTIONS_MAX
 from cluster.api.dashboard.routes import STREAMS_MAX
 from cluster.api.dashboard.timeline import event_row
@@ -74,6 +76,7 @@ async def test_viewers_share_one_node_connection_until_last_disconnects() -> Non
             writer.close()
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_flood_of_reports_is_read_slowly() -> None:
     backend = Connecting()
     async with serving(backend) as api:
@@ -154,6 +157,7 @@ async def test_static_files_are_served_to_readers_with_strict_csp(outside: Calle
     await outside.refused("GET", f"{LIVE}/..%2F..%2Fswarm", 404)
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_streams_are_reserved_for_administrators(api: Caller) -> None:
     readers = [READER | {USER_HEADER: str(number)} for number in range(STREAMS_MAX["service"])]
     callers: list[dict[str, str]] = [*readers, {}]

@@ -56,6 +56,7 @@ def test_rates_are_unknown_until_two_samples_of_one_run_exist() -> None:
         )
 
 
+@pytest.mark.promise("honest-status")
 async def test_command_shows_unknown_for_a_silent_node_and_for_unmeasured_values(
     api: Caller, backend: MemoryBackend, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +104,7 @@ async def test_reader_sees_usage_stacks_and_restarts(api: Caller, backend: Memor
     assert replicas[row["id"]]["usage"]["memory_bytes"] == 2**20
 
 
+@pytest.mark.promise("worker-input")
 def test_node_cannot_report_the_usage_of_other_nodes_tasks() -> None:
     world = World()
     world.handle("cluster\nnode a\nnode b\nservice web replicas=2\nrun")

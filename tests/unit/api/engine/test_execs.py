@@ -62,6 +62,7 @@ async def test_exec_streams_output_without_upgrade(api: Caller) -> None:
         assert await response.read() == HELLO
 
 
+@pytest.mark.promise("exec-cleanup")
 async def test_exec_is_killed_when_client_disconnects(
     api: Caller, backend: MemoryBackend, tmp_path: Path
 ) -> None:

@@ -37,7 +37,7 @@ from tests.support.image_archives import config_of, docker_entries, oci_entries
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import Caller
 
-pytestmark = [requires(IMAGES), pytest.mark.usefixtures("canary")]
+pytestmark = [pytest.mark.promise("full-disk"), requires(IMAGES), pytest.mark.usefixtures("canary")]
 
 MIB = 1 << 20
 NEW = layer([Entry("file", bytes(2 * MIB))])

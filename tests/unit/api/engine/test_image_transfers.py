@@ -121,6 +121,7 @@ async def test_image_is_found_by_id_without_a_registry(
             read_names_untrusted([name])
 
 
+@pytest.mark.promise("image-limits")
 async def test_rejected_archive_leaves_nothing_behind(
     canary: Path, outside: Caller, image_store: ImageStore
 ) -> None:
@@ -144,6 +145,7 @@ async def test_rejected_archive_leaves_nothing_behind(
         assert leftovers(image_store) == []
 
 
+@pytest.mark.promise("image-limits")
 @pytest.mark.parametrize("is_upload", [False, True])
 async def test_interrupted_client_leaves_nothing_behind(
     outside: Caller, image_store: ImageStore, *, is_upload: bool

@@ -64,6 +64,7 @@ from dataplane.floating.driver import AddressState, AddressStatus
 from tests.fakes.backend import IDLE_VIEW, START, MemoryBackend, make_node
 from tests.unit.api.caller import Caller, filters, service_spec, serving
 
+pytestmark = pytest.mark.promise("read-only-fields")
 CANARY = re.compile(r"CANARY[\w.]*")
 READER = {ROLE_HEADER: "read-only"}
 PAST = f"since=1&until={START + 9e5}"

@@ -18,6 +18,7 @@ from cluster.model.ids import NodeId
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import Caller
 
+pytestmark = pytest.mark.promise("destructive-requests")
 COLUMNS = (
     "CLUSTER CREATE RECOVER JOIN LEAVE UNLOCK PRUNE REMOVE_IMAGE REMOVE_VOLUME "
     "CHANGE_NODE ACCEPT_HOST"

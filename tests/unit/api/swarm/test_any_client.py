@@ -12,6 +12,7 @@ from cluster.state.changes import PutVolumeBinding, ReportStatus
 from tests.fakes.backend import MemoryBackend
 from tests.unit.api.caller import SERIAL_JOB, Caller, call_with
 
+pytestmark = pytest.mark.promise("pinned-image")
 TAG = "postgres:15"
 OLD, NEW = (f"{TAG}@sha256:{it * 64}" for it in "ab")
 LABELS = {STACK_LABEL: "shop", IMAGE_LABEL: TAG}

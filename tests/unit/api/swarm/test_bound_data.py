@@ -27,6 +27,7 @@ from cluster.state.volumes import bindings_of
 from tests.support.remedies import printed_commands
 from tests.unit.control.world import World
 
+pytestmark = pytest.mark.promise("data-stays-mounted")
 NODE = NodeId("a")
 NFS = (("type", "nfs"), ("device", ":/data"))
 OUTDATED = "may be newer than its copy new"

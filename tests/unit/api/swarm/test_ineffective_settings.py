@@ -14,6 +14,7 @@ from cluster.state.changes import PutNode, PutService, PutVolumeBinding
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container, service_spec, update
 
+pytestmark = pytest.mark.promise("effective-settings")
 WORKER = NodeId("w" * 25)
 ON_WORKER = {"Constraints": ["node.role==worker"]}
 REFUSAL = "limits cannot be enforced on w1. Remove the limits"

@@ -97,6 +97,7 @@ async def test_stale_tag_does_not_return_after_the_name_was_pulled(
     assert image_of(await deploy(api, "web:1")) == "web:1"
 
 
+@pytest.mark.promise("pinned-image")
 @pytest.mark.parametrize("cause", ["image-removed", "manager-removed"])
 async def test_forgotten_tag_does_not_reach_a_registry(
     api: Caller, backend: MemoryBackend, cause: str

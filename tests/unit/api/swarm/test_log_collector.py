@@ -207,6 +207,7 @@ async def test_all_lines_arrive_in_order_within_the_tunnel_limit(cluster: Cluste
     assert cluster.tunnels_max <= NODE_READS_MAX + 1
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_greedy_reader_delays_no_administrator_and_other_readers_by_one_turn() -> None:
     slots, served, turns = LogSlots(), list[str](), asyncio.Semaphore(0)
 
@@ -228,6 +229,7 @@ async def test_greedy_reader_delays_no_administrator_and_other_readers_by_one_tu
     assert served[2] == "modest"
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_followers_beyond_the_limit_poll_and_get_each_line_once(cluster: Cluster) -> None:
     task, _ = await cluster.deploy(1)
     cluster.write(task, 0, 1, 2)

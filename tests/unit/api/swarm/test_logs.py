@@ -114,6 +114,7 @@ async def test_stack_logs_follow_services_that_are_added_later(api: Caller) -> N
         assert await response.read() == b""
 
 
+@pytest.mark.promise("partial-cluster")
 @pytest.mark.parametrize("age_s", [0, REMOVAL_NOTICE_S + 60])
 async def test_logs_mention_a_recently_removed_node(
     api: Caller, backend: MemoryBackend, age_s: float

@@ -13,6 +13,7 @@ from cluster.state.snapshot import Snapshot
 from tests.fakes.backend import MemoryBackend, make_node
 from tests.unit.api.caller import Caller, container
 
+pytestmark = pytest.mark.promise("worker-input")
 WORKER = NodeId("z" * 25)
 VICTIM = replace(
     make_node(NodeId("w1" + "a" * 23), "host1", Role.WORKER), spec=NodeSpec(Role.WORKER, name="db")

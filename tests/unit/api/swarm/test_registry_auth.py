@@ -108,6 +108,7 @@ def test_only_headers_with_credentials_must_be_short() -> None:
         registry_auth(make_mocked_request("POST", "/", auth(username=USER, **spec)))
 
 
+@pytest.mark.promise("image-access")
 @requires(IMAGES)
 async def test_private_image_is_granted_only_with_an_accepted_login(
     api: Caller,

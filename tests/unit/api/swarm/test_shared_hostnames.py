@@ -33,6 +33,7 @@ from tests.unit.api.swarm.https_services import (
     web,
 )
 
+pytestmark = pytest.mark.promise("http-routing")
 WITH_CA = {"client-ca": "ca"}
 OFFICE = {"from": "192.0.2.0/24"}
 
@@ -165,6 +166,7 @@ async def test_higher_revision_tightens_a_hostname_without_interruption(
     assert "revision=2" in await refused_update(api, path(revision="1"))
 
 
+@pytest.mark.promise("https-clients")
 @pytest.mark.parametrize("restriction", [WITH_CA, OFFICE])
 async def test_higher_revision_never_exposes_another_service(
     api: Caller, backend: MemoryBackend, restriction: dict[str, str]

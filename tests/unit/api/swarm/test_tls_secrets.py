@@ -68,6 +68,7 @@ def openssl(tmp_path: Path) -> Callable[[str], bytes]:
     return make
 
 
+@pytest.mark.promise("certificate-renewal")
 @pytest.mark.parametrize(
     ("name", "pem", "message"),
     [

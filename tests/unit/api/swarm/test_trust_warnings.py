@@ -5,6 +5,7 @@ import pytest
 from tests.unit.api.caller import Caller
 
 
+@pytest.mark.promise("net-admin")
 @pytest.mark.parametrize(
     ("added", "dropped", "network", "cause"),
     [

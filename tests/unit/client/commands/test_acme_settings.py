@@ -23,6 +23,7 @@ def spec(shell: Shell) -> ClusterSpec:
     return cluster.spec
 
 
+@pytest.mark.promise("secret-storage")
 async def test_external_account_key_is_stored_but_never_shown(outside: Shell) -> None:
     init = ("swarm", "init", "--acme-directory", "https://a/dir", *BIND)
     shown = await outside.run(*init, stdin=f"{KEY}\r\n")

@@ -30,7 +30,7 @@ from tests.support.overtaking import overtaken
 from tests.support.prerequisites import CONTAINERS, DOCKER, IMAGES, require, requires
 from tests.unit.client.conftest import Shell
 
-pytestmark = requires(IMAGES)
+pytestmark = [pytest.mark.promise("image-names"), requires(IMAGES)]
 
 APP, FORGED = text_layer("app"), text_layer("forged")
 NAME = "postgres:17"

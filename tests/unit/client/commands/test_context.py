@@ -111,6 +111,7 @@ async def test_damaged_file_selects_no_other_daemon(manager: Manager, laptop_hom
     contexts.forget(manager.node)  # as after `node rm`, which has succeeded
 
 
+@pytest.mark.promise("stored-formats")
 def test_file_of_a_newer_client_is_neither_used_nor_overwritten(laptop_home: Path) -> None:
     contexts.create("prod", [])
     path, newer = laptop_home / "hivewire/contexts.json", '{"version": 2, "clusters": {}}'
@@ -172,6 +173,7 @@ async def test_starting_manager_is_awaited_if_no_other_has_a_leader(
     assert (await asyncio.to_thread(fallback.connect, "prod")).host == manager.url
 
 
+@pytest.mark.promise("saved-context")
 async def test_host_in_another_cluster_receives_no_request(shell: Shell, manager: Manager) -> None:
     contexts.remember("prod", manager._replace(node="earlier"))
     before = shell.backend.snapshot()
@@ -193,6 +195,7 @@ def test_manager_without_a_leader_is_the_last_choice(
     assert fallback.connect("prod").host == f"unix:///{chosen}"
 
 
+@pytest.mark.promise("saved-context")
 async def test_interrupted_request_is_not_repeated(
     manager: Manager, monkeypatch: pytest.MonkeyPatch
 ) -> None:

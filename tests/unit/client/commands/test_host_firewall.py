@@ -79,6 +79,7 @@ async def test_deployment_and_problem_name_the_command_unless_the_denial_is_inte
     assert [OPEN_IT in it.remedy for it in await problems(shell)] == [True] * is_named
 
 
+@pytest.mark.promise("host-firewall")
 @pytest.mark.remedy("firewall-bypassed")
 async def test_port_of_an_earlier_release_is_a_problem_until_it_is_deployed(shell: Shell) -> None:
     await run(shell, CREATE)

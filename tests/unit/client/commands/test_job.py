@@ -67,6 +67,7 @@ async def test_paused_job_is_not_listed_as_scheduled(shell: Shell) -> None:
     assert await run(shell, "service ls --format {{.Replicas}}") == "0/0 (manual)\n"
 
 
+@pytest.mark.promise("complete-output")
 async def test_run_prints_the_exact_output_or_fails(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

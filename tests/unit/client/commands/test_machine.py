@@ -149,6 +149,7 @@ async def test_machine_rm_deletes_volumes_of_removed_services_only_on_request(
     assert not list(all_bindings(shell.backend.snapshot()))
 
 
+@pytest.mark.promise("saved-context")
 @pytest.mark.usefixtures("laptop_home")
 @pytest.mark.parametrize(
     ("saved", "has_state", "nodes"),

@@ -14,6 +14,7 @@ from tests.unit.client.conftest import Shell
 from tests.unit.free_port import free_port
 
 
+@pytest.mark.promise("same-problems")
 async def test_all_views_show_the_same_problem(shell: Shell) -> None:
     await shell.run("service", "create", "-d", "--name", "web", "host", "true")
     assert "PROBLEM" not in await shell.run("service", "ls") + await shell.run("node", "ls")

@@ -73,6 +73,7 @@ async def test_access_policy_with_another_caller_is_loosened(
     assert bool(loosened(service.previous_spec, service.spec)) is is_loosened
 
 
+@pytest.mark.promise("rollback")
 async def test_rollback_lifts_no_restriction(shell: Shell) -> None:
     create = "service create -d --name db --network net host true"
     await run(
@@ -84,6 +85,7 @@ async def test_rollback_lifts_no_restriction(shell: Shell) -> None:
     shell.assert_unchanged(before)
 
 
+@pytest.mark.promise("rollback")
 @pytest.mark.parametrize(
     "rotation",
     [

@@ -74,6 +74,7 @@ async def test_last_tls_node_is_drained_only_after_all_other_nodes(shell: Shell)
     assert key_counts(shell) == {"n1": 0, "w1": 0}
 
 
+@pytest.mark.promise("retired-secrets")
 @pytest.mark.parametrize("options", [("--force",), ()])
 async def test_node_rm_replaces_the_acme_keys_and_names_the_others(
     shell: Shell, options: tuple[str, ...]

@@ -175,6 +175,7 @@ async def test_recovery_lists_what_it_admits_again(
         assert f"--force {active.node}" not in output
 
 
+@pytest.mark.promise("recovered-revocations")
 async def test_restored_user_is_refused_until_it_is_added_again(site: Site) -> None:
     snapshot = site.backend.snapshot()
     assert snapshot.cluster is not None
@@ -453,6 +454,7 @@ async def test_stream_outlasts_revocation_checks_and_many_short_connections(
     assert b'"last"' in await asyncio.to_thread(follow)
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_greedy_reader_is_refused_and_cuts_nobody(site: Site) -> None:
     def follow() -> None:
         with ExitStack() as stack:

@@ -34,7 +34,11 @@ from tests.unit.client.conftest import Shell
 from tests.unit.polling import wait_until
 from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, member
 
-pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
+pytestmark = [
+    pytest.mark.promise("volume-restore"),
+    requires(NAMESPACES),
+    pytest.mark.usefixtures("target"),
+]
 
 
 def files(root: Path) -> dict[str, str]:
@@ -125,6 +129,7 @@ async def test_export_succeeds_if_a_task_mounts_the_volume_but_changes_nothing(
     assert "Exported data" in (await volume(shell, "export data")).stderr
 
 
+@pytest.mark.promise("volume-export")
 async def test_export_of_a_changing_volume_fails_unless_live(shell: Shell, tmp_path: Path) -> None:
     directory = data_directory(tmp_path / "n1", "data")
     (directory / "log").touch()
@@ -172,6 +177,7 @@ def forge_archive(monkeypatch: pytest.MonkeyPatch, archive: bytes) -> None:
     monkeypatch.setattr(SnapshotCopy, "finish", lambda _: chunks())
 
 
+@pytest.mark.promise("volume-export")
 @pytest.mark.parametrize("length", [2560, 4100, 4608], ids=["directory", "data", "file"])
 async def test_export_fails_visibly_if_the_node_stops_between_members(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, length: int

@@ -22,7 +22,11 @@ from tests.unit.client.commands.volume_command import volume
 from tests.unit.client.conftest import Shell
 from tests.unit.volumes.exports import SMALL
 
-pytestmark = [requires(NAMESPACES), pytest.mark.usefixtures("target")]
+pytestmark = [
+    pytest.mark.promise("volume-restore"),
+    requires(NAMESPACES),
+    pytest.mark.usefixtures("target"),
+]
 
 
 @pytest.fixture(autouse=True)

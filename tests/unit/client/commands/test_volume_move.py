@@ -44,6 +44,8 @@ from tests.unit.client.conftest import Shell
 from tests.unit.prepared_helpers import prepared
 from tests.unit.volumes.exports import archive_of, member
 
+pytestmark = [pytest.mark.promise("no-deletion"), pytest.mark.promise("volume-move")]
+
 
 async def test_move_needs_one_source_and_never_overwrites(
     shell: Shell, target: VolumeStore

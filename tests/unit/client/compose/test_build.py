@@ -50,6 +50,7 @@ def test_context_cannot_be_an_option() -> None:
     assert options("buildah", build_of("--help"))[-1] == "/s/--help"
 
 
+@pytest.mark.promise("project-files")
 def test_build_secret_reaches_neither_arguments_nor_cluster() -> None:
     stack = stack_of(
         "services: {web: {build: {secrets: [token, both]}, secrets: [both]}}\n"

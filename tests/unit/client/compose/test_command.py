@@ -170,6 +170,7 @@ async def test_unusable_content_is_rejected_before_any_change(
     assert names.split() == ["myshop_old", "myshop_web"]
 
 
+@pytest.mark.promise("minimal-update")
 @pytest.mark.parametrize("kind", ["secret", "config"])
 async def test_changed_content_is_deployed_in_one_update_with_the_other_changes(
     shell: Shell, here: Path, kind: str

@@ -14,6 +14,8 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.service import TaskSpec
 from tests.unit.client.compose.stack_files import deploy
 
+pytestmark = pytest.mark.promise("effective-settings")
+
 
 def document(keys: str) -> str:
     return f"services: {{a: {{image: x, {keys}}}}}"

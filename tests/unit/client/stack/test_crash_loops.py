@@ -146,6 +146,7 @@ def test_only_a_stack_stops_waiting_for_a_node(monkeypatch: pytest.MonkeyPatch) 
         for_service(cluster)
 
 
+@pytest.mark.promise("missing-disk")
 @pytest.mark.parametrize("wait", [for_service, for_stack])
 @pytest.mark.parametrize("state", ["preparing", "starting"])
 def test_wait_ends_with_the_error_of_a_replica_that_lacks_its_disk(

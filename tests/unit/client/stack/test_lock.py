@@ -16,6 +16,7 @@ from cluster.state.snapshot import Snapshot
 from tests.unit.client.conftest import Shell
 from tests.unit.polling import wait_until
 
+pytestmark = pytest.mark.promise("deployment-order")
 DEPLOY = ("stack", "deploy", "--detach", "s")
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.client.conftest import Shell
 
+pytestmark = pytest.mark.promise("checked-deployment")
 SUBNET = "ipam: {config: [{subnet: 10.5.0.0/24%s}]}"
 DUAL_STACK = "enable_ipv6: true, ipam: {config: [{subnet: '%s'}]}"
 

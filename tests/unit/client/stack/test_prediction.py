@@ -23,6 +23,7 @@ from tests.fakes.backend import make_node
 from tests.unit.client.conftest import Shell
 from tests.unit.client.stack.stack_files import SSD, large_configs, write
 
+pytestmark = pytest.mark.promise("checked-deployment")
 ID = re.compile(r"\b\w{25}\b")
 GPU = "{generic_resources: [{discrete_resource_spec: {kind: gpu, value: 1}}]}"
 HTTPS = "hivewire.https=a.test, hivewire.https.port=80, hivewire.https.tls=x_tls"

@@ -10,6 +10,7 @@ import pytest
 from tests.support.prerequisites import program, requires
 from tests.unit.client.conftest import Shell
 
+pytestmark = pytest.mark.promise("project-files")
 APP = {"image": "host", "command": "true"}
 BUILT = {"image": "app"}
 KEY = {"key": {"file": "link"}}

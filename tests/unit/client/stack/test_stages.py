@@ -57,6 +57,7 @@ def fail(shell: Shell) -> Script:
     return end(shell, "x_migrate", TaskState.FAILED)
 
 
+@pytest.mark.promise("migrations")
 @pytest.mark.parametrize("flags", [(), ("--detach",)])
 async def test_failed_migration_changes_no_other_service(
     shell: Shell, flags: tuple[str, ...]
@@ -95,6 +96,7 @@ async def test_terminal_keeps_one_bar_for_each_service(
     assert remaining == ["x_db", "x_migrate", "x_web", "x_worker"]
 
 
+@pytest.mark.promise("migrations")
 async def test_job_runs_again_only_after_a_failure(shell: Shell) -> None:
     await deploy(shell, MIGRATED, "v1", code=1, meanwhile=fail(shell))
     assert set(specs(shell)) == {"x_db", "x_migrate"}
@@ -180,6 +182,7 @@ def job_spec(command: str) -> Json:
     return {"Name": "job", "Mode": {"ReplicatedJob": {}}, "TaskTemplate": task}
 
 
+@pytest.mark.promise("migrations")
 async def test_concurrent_clients_neither_repeat_nor_stop_a_job(shell: Shell) -> None:
     daemon = Client(f"unix://{shell.socket}")
 

@@ -15,6 +15,8 @@ from cluster.client.errors import CliError
 from cluster.client.terminal.streams import receive_output, send_input
 from cluster.model.confirmed_stream import END, STDIN, STDOUT, frame
 
+pytestmark = pytest.mark.promise("cut-input")
+
 
 def output_of(sent: bytes) -> bytes:
     ours, theirs = socket.socketpair()

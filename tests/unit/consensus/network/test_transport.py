@@ -107,6 +107,7 @@ async def test_untrusted_certificate_is_rejected(tmp_path: Path, kind: str) -> N
                 raise ConnectionError("closed")
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize(
     ("role", "organization"),
     [("hivewire-worker", "cluster-1"), (ROLE_MANAGER_OU, "cluster-2"), ("", "")],

@@ -17,6 +17,7 @@ from cluster.consensus.storage.wal import BOOTSTRAP_LOG, FILE_NAME, JOINER_LOG, 
 from tests.simulation.protocols.raft_disk import SECTOR, PowerCut, SimDirectory
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.promise("damaged-state")
 KEY = bytes(range(32))
 
 

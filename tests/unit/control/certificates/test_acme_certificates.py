@@ -118,6 +118,7 @@ def test_challenge_types_alternate_after_failed_validations() -> None:
         assert (certificate.failed_challenge, certificate.retry_at) == (challenge.type, wait_s)
 
 
+@pytest.mark.promise("acme-orders")
 def test_one_service_update_ends_the_backoff_for_one_whole_order() -> None:
     before = state(failed(NEW, "no", 0, is_refused=True))
     assert due(before, 5) == []
@@ -134,6 +135,7 @@ def test_service_update_during_an_order_retries_its_failure() -> None:
     assert due(storing(during, failed(running, "no", 5, is_refused=True)), 6)
 
 
+@pytest.mark.promise("acme-orders")
 def test_retry_after_is_never_overridden() -> None:
     limited = failed(replace(NEW, is_unresolved=True), "limit", 0, is_refused=True, retry_s=60)
     for certificate in (limited, looked_up(limited, 1, has_record=True)):

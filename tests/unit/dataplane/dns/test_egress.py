@@ -48,6 +48,7 @@ def guard() -> EgressGuard:
     return made
 
 
+@pytest.mark.promise("egress-policy")
 def test_only_public_addresses_of_the_cname_chain_are_granted(guard: EgressGuard) -> None:
     kernel = Kernel(guard)
     sent = dns.message.from_wire(guard.inbound(decode_query_untrusted(QUERY), ALIASED, 512))
@@ -135,6 +136,7 @@ def test_denied_names_are_counted_and_bounded(guard: EgressGuard) -> None:
     assert (len(lookups.denied), lookups.is_full) == (history.DENIED_MAX, True)
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.parametrize(("start", "length"), [("", 253), ("\x1b\xff" * 6, 253), ("", 506)])
 def test_largest_history_fits_a_reply(start: str, length: int) -> None:
     full = history.History()

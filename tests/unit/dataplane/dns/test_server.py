@@ -173,6 +173,7 @@ async def test_unknown_name_gets_first_usable_upstream_response(
     server.close()
 
 
+@pytest.mark.promise("service-names")
 @pytest.mark.parametrize(("own", "domain"), [((), "corp.test"), (("a.b", "Own.test."), "own.test")])
 async def test_search_for_a_cluster_name_is_not_forwarded(
     upstreams: Upstreams, own: tuple[str, ...], domain: str
@@ -278,6 +279,7 @@ async def test_tcp_response_may_arrive_in_pieces_but_must_have_its_length(extra:
     assert answers == [Rcode.SERVFAIL if extra else WIRE[:2] + data[2:]]
 
 
+@pytest.mark.promise("node-shares")
 @virtual
 async def test_tcp_query_leaves_no_port_of_the_host_in_time_wait() -> None:
     with socket.create_server(LOOPBACK) as resolver:

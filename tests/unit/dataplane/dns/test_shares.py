@@ -19,6 +19,8 @@ from tests.unit.dataplane.dns.dhcp_requests import LEASE
 from tests.unit.dataplane.dns.loopback_server import LOOPBACK, MANY, fixed, serve, with_rcode
 from tests.unit.virtual_time import virtual
 
+pytestmark = pytest.mark.promise("node-shares")
+
 GREEDY, HONEST = "in-red", "in-both"
 SLOW_S = 0.4
 UNANSWERED, SLOW, LOCAL = (

@@ -106,6 +106,7 @@ def test_only_single_labels_get_nxdomain_without_upstream() -> None:
     assert ask("in-red", "web", has_upstream=False) != Forward()
 
 
+@pytest.mark.promise("network-isolation")
 def test_sandbox_without_gateway_has_no_upstream() -> None:
     in_red, *others = PLAN.sandboxes
     plan = replace(PLAN, sandboxes=(replace(in_red, gateway_address=None), *others))

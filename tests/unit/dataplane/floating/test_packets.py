@@ -2,6 +2,7 @@
 
 from ipaddress import IPv4Address, IPv6Address
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def test_damaged_packet_raises_nothing(
     packets.decode_untrusted(damaged[:length], address, TAG)
 
 
+@pytest.mark.promise("node-shares")
 @given(ADDRESSES, st.lists(BEACONS | st.just(Claim()), min_size=1, max_size=20), st.booleans())
 def test_flood_keeps_state_bounded_and_unready_node_out(
     address: IpAddress, flood: list[Beacon | Claim], is_ready: bool

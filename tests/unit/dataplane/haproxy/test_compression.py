@@ -22,7 +22,7 @@ from tests.unit.dataplane.haproxy.node import (
 )
 from tests.unit.dataplane.proxy.site import LOOPBACK, answering, replica
 
-pytestmark = requires(program("haproxy"))
+pytestmark = [pytest.mark.promise("http-routing"), requires(program("haproxy"))]
 ACCEPTS = [("Accept-Encoding", "gzip")]
 TEXT = b"hello world\n"
 

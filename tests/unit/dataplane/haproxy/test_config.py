@@ -23,6 +23,8 @@ from dataplane.proxy.routes import ProxyBackend
 from tests.support.prerequisites import HAPROXY, requires
 from tests.unit.dataplane.haproxy.node import site_of
 
+pytestmark = pytest.mark.promise("http-routing")
+
 ONE, OTHER = (ProxyBackend(IPv4Address(f"10.0.0.{host}"), 80) for host in (1, 2))
 MAP_LINE = re.compile(r"[0-9a-f]{32}/[\w./~@-]* [\w-]+\|\d+\|[a-z0-9.-]+\|-\|0", re.ASCII)
 TEXT = st.text() | st.text("ab1/.-_*@~ \t\n\r\0#$%{}[](),|;'\"\\é", max_size=6)
@@ -59,6 +61,7 @@ sites = st.builds(
 EVERYTHING = Upstream("x", (ONE,), True, Affinity.SOURCE, True, RateLimit(1_000_000, 86400))
 
 
+@pytest.mark.promise("forwarded-headers")
 @given(st.sampled_from(USES), TEXT)
 @example(USES[1], "a\n")
 @example(USES[2], "a\n")

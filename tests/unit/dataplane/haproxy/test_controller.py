@@ -53,7 +53,7 @@ from tests.unit.dataplane.proxy.site import LOOPBACK, Streams, answering, replic
 from tests.unit.free_port import free_port
 from tests.unit.polling import has_exited, wait_until
 
-pytestmark = requires(HAPROXY)
+pytestmark = [pytest.mark.promise("http-routing"), requires(HAPROXY)]
 
 KEY, ACCEPT = "dGhlIHNhbXBsZSBub25jZQ==", b"s3pPLMBiTxaQ9kYGzzhZRbK+xOo="
 """The example of RFC 6455, 1.3."""
@@ -100,6 +100,7 @@ async def is_open(websocket: Streams) -> bool:
     return False
 
 
+@pytest.mark.promise("routing-changes")
 @requires(program("curl"))
 async def test_no_request_fails_in_100_reconfigurations_under_load(node: Node) -> None:
     await reconfigure_under_load(node, reload_every=10)
@@ -149,6 +150,7 @@ async def test_waiting_requests_succeed_when_the_last_hostname_leaves_haproxy(no
         assert [(await read_response(it[0])).status for it in (accepted, queued)] == [200, 200]
 
 
+@pytest.mark.promise("routing-changes")
 async def test_idle_connections_never_use_a_replaced_configuration(node: Node) -> None:
     async with replica(answering("old")) as old, replica(answering("new")) as new:
         await node.apply(site_of(Upstream("old", (old,))))
@@ -243,6 +245,7 @@ async def test_clients_of_both_protocols_give_up_on_a_hung_replica(node: Node) -
             assert collector.traffic()[-1].statuses == {460: 2}
 
 
+@pytest.mark.promise("outage-reported")
 @pytest.mark.slow
 async def test_collector_that_keeps_exiting_is_a_failure(node: Node) -> None:
     site = site_of(Upstream("web"))

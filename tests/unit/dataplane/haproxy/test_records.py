@@ -4,12 +4,14 @@ import contextlib
 from dataclasses import astuple
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.haproxy.messages import CollectorReply, decode_reply
 from dataplane.haproxy.records import LINES_MAX, Records, read_entry_untrusted
 
+pytestmark = pytest.mark.promise("http-routing")
 START = b"web 200 -- 30 24 1700000000.250 192.0.2.1 GET HTTP/2.0 99 10.0.0.1:80 app.test "
 
 
@@ -31,6 +33,7 @@ def test_requests_are_counted_wherever_the_output_is_split(split_at: int) -> Non
     assert web.latency_counts == (0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1)
 
 
+@pytest.mark.promise("http-counters")
 def test_clients_that_give_up_are_attributed_to_their_replica() -> None:
     records, hung = records_of(), START.replace(b"200 -- 30 24", b"400 CH 2000 -1")
     early, posted = hung.replace(b"2000", b"900"), hung.replace(b"GET", b"POST")
@@ -40,6 +43,7 @@ def test_clients_that_give_up_are_attributed_to_their_replica() -> None:
     assert (web.statuses, web.stalls, web.recoveries) == ({200: 3, 460: 3, 499: 2}, 2, 1)
 
 
+@pytest.mark.promise("node-shares")
 def test_access_log_keeps_the_newest_lines_of_its_share() -> None:
     records = records_of("web", *map(str, range(39)))
     records.feed_untrusted(b"".join(START + b"/%d\n" % number for number in range(3000)))

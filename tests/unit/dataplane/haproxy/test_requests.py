@@ -41,7 +41,7 @@ from tests.unit.dataplane.haproxy.node import (
 from tests.unit.dataplane.proxy.site import LOOPBACK, answering, client_context, replica
 from tests.unit.free_port import free_port
 
-pytestmark = requires(HAPROXY)
+pytestmark = [pytest.mark.promise("http-routing"), requires(HAPROXY)]
 
 PATHS = {
     "/": "web /",
@@ -137,6 +137,7 @@ async def test_requests_follow_the_rules_of_their_own_hostname(
     assert "strict-transport" not in (await node.http1()).head
 
 
+@pytest.mark.promise("forwarded-headers")
 async def test_forwarded_headers_cannot_be_forged(node: Node) -> None:
     received = bytearray()
 
@@ -318,6 +319,7 @@ async def test_new_restriction_closes_routed_connections(
         assert (await h2_response(reader)).status == 0
 
 
+@pytest.mark.promise("http-counters")
 async def test_requests_are_counted_and_logged_without_secrets(
     node: Node, replicas: tuple[ProxyBackend, ...]
 ) -> None:
@@ -344,6 +346,7 @@ async def test_requests_are_counted_and_logged_without_secrets(
     assert not (await node.haproxy.access_log("quiet")).entries
 
 
+@pytest.mark.promise("node-shares")
 async def test_client_with_many_open_requests_is_limited_while_its_service_is_busy(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -372,6 +375,7 @@ async def test_client_with_many_open_requests_is_limited_while_its_service_is_bu
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.promise("https-clients")
 async def test_service_is_not_served_before_the_proxy_has_its_restrictions(
     node: Node, replicas: tuple[ProxyBackend, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,6 +7,7 @@ import pytest
 from dataplane.haproxy.config import render
 from dataplane.haproxy.sites import PathRule, Site, Upstream
 
+pytestmark = pytest.mark.promise("http-routing")
 PLAIN = Site("app.test", (PathRule("/", Upstream("web")),))
 
 

@@ -44,6 +44,7 @@ from dataplane.state import (
 from tests.fakes.kernel import MINIMAL_FEATURES
 from tests.netns.world import VIP, Replica, World
 
+pytestmark = pytest.mark.promise("node-shares")
 TESTDATA = Path(__file__).parent / "testdata"
 WEB = (Replica("a", 1, 11), Replica("b", 2, 12), Replica("c", 3, 13))
 WORLD = World(3, WEB, WEB)

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from dataplane.kernel.host import tables
 
 
@@ -12,6 +14,7 @@ def write(root: Path, values: dict[str, int]) -> None:
         path.write_text(f"{value}\n")
 
 
+@pytest.mark.promise("node-conditions")
 def test_limits_are_raised_and_never_lowered(tmp_path: Path) -> None:
     low = {tables.NEIGHBOR_SOFT_LIMIT: 512, tables.CONNTRACK_LIMIT: 8192}
     write(tmp_path, {**low, tables.NEIGHBOR_LIMIT: 1_000_000, tables.CONNTRACK_BUCKETS: 8192})
@@ -30,6 +33,7 @@ def test_missing_and_unlimited_limits_are_left_alone(tmp_path: Path) -> None:
     assert tables.raise_limits(2, tmp_path) == {}
 
 
+@pytest.mark.promise("node-shares")
 def test_limits_that_tasks_share_by_user_id_are_lifted(tmp_path: Path) -> None:
     names = ("epoll.max_user_watches", "inotify.max_user_instances", "inotify.max_user_watches")
     defaults = {f"fs.{name}": 128 for name in names}

@@ -109,6 +109,7 @@ def test_replica_may_close_a_reused_connection(rig: SteppedProxy) -> None:
     assert traffic(rig).statuses == {200: 1, UNKNOWN_STATUS: 1}
 
 
+@pytest.mark.promise("http-counters")
 @pytest.mark.parametrize("is_reset", [False, True])
 @pytest.mark.parametrize(
     ("first", "last", "wait_s", "count"),
@@ -161,6 +162,7 @@ def test_unparsed_protocol_has_no_counts() -> None:
         assert [it.traffic for it in rig.proxy.stats()] == [None]
 
 
+@pytest.mark.promise("http-counters")
 @given(st.lists(st.tuples(st.sampled_from([GET, HEAD, GET * 3]), st.lists(FRAGMENTS)), max_size=6))
 def test_any_response_passes_unchanged_and_counts_at_most_once(
     exchanges: list[tuple[bytes, list[bytes]]],

@@ -124,6 +124,7 @@ def test_removed_port_is_released(udp_site: UdpSite) -> None:
         probe.bind((LOOPBACK, udp_site.port))
 
 
+@pytest.mark.promise("node-shares")
 def test_flooded_ports_take_turns_and_share_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """TCP connections are served between the rounds, so a round's work must be bounded."""
     monkeypatch.setattr(datagrams, "ROUND_S", 0.0)

@@ -42,6 +42,7 @@ def test_forwarded_connection_is_not_forwarded_again(tmp_path: Path, next_hop: s
             proxy.stop()
 
 
+@pytest.mark.promise("forwarded-headers")
 def test_only_a_tls_node_in_the_tunnel_vouches_for_a_client(tmp_path: Path) -> None:
     """Clients behind carrier-grade NAT or Tailscale can have an address like that of a node."""
     tls_nodes = frozenset({IPv4Address("127.64.2.254")})

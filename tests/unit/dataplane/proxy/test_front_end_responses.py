@@ -65,6 +65,7 @@ async def shared_link(site: Ports, response: bytes) -> AsyncGenerator[Streams]:
         yield await site.link("port 80")
 
 
+@pytest.mark.promise("forwarded-headers")
 @pytest.mark.parametrize(
     ("method", "response"), [(b"HEAD", VALID[0][:-2]), *((b"GET", it) for it in VALID)]
 )
@@ -78,6 +79,7 @@ async def test_data_after_a_response_does_not_answer_the_next_request(
         assert (await ask(client, "192.0.2.1", "other.test")).body.startswith("other\n")
 
 
+@pytest.mark.promise("forwarded-headers")
 @pytest.mark.parametrize("head", AMBIGUOUS_HEADS)
 async def test_ambiguous_head_is_replaced_with_502(site: Ports, head: bytes) -> None:
     async with shared_link(site, head + FORGED) as (reader, writer):
@@ -86,6 +88,7 @@ async def test_ambiguous_head_is_replaced_with_502(site: Ports, head: bytes) -> 
         assert b"forged" not in await reader.read()
 
 
+@pytest.mark.promise("forwarded-headers")
 @pytest.mark.parametrize("body", AMBIGUOUS_BODIES)
 async def test_ambiguous_chunk_ends_the_connection(site: Ports, body: bytes) -> None:
     async with shared_link(site, CHUNKED + body + FORGED) as (reader, writer):

@@ -123,6 +123,7 @@ async def test_connection_that_ends_within_a_head_is_closed(site: Ports, app: Pr
     assert await reader.read() == b""
 
 
+@pytest.mark.promise("forwarded-headers")
 async def test_unlisted_client_cannot_claim_an_address(site: Ports, app: ProxyRoute) -> None:
     site.apply(app, replace(app, name="other.test", access=ONLY_ONE))
     client = await site.link("app.test", UNLISTED)
@@ -135,6 +136,7 @@ async def test_unlisted_client_cannot_claim_an_address(site: Ports, app: ProxyRo
             await site.link(link, UNLISTED)
 
 
+@pytest.mark.promise("forwarded-headers")
 async def test_front_end_is_trusted_only_for_its_declared_header(
     site: Ports, app: ProxyRoute
 ) -> None:
@@ -149,6 +151,7 @@ async def test_front_end_is_trusted_only_for_its_declared_header(
     assert seen(await ask(await site.link("app.test", BALANCER, header), "1.2.3.4")) == "1.2.3.4"
 
 
+@pytest.mark.promise("https-clients")
 @pytest.mark.parametrize("link", LINKS)
 async def test_restriction_admits_only_known_listed_visitors(
     site: Ports, app: ProxyRoute, link: str
@@ -184,6 +187,7 @@ async def test_restricted_hostname_without_http_denies_a_trusted_proxy(
     assert (await ask(await site.link("port 80"), "192.0.2.1")).status == 421
 
 
+@pytest.mark.promise("https-clients")
 async def test_client_ca_cannot_be_avoided_by_another_link(site: Ports, app: ProxyRoute) -> None:
     mutual = replace(PAIR, client_ca=authority().pem)
     protected = replace(app, name="other.test", credential=mutual.digest, client_ca_id="ca")

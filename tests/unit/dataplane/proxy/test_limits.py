@@ -91,6 +91,7 @@ def test_upload_stays_open_while_the_replica_is_slow(rig: SteppedProxy) -> None:
     rig.transfer(server, client, b"HTTP/1.1 200 OK")
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.parametrize("mode", [ProtocolMode.HTTP, ProtocolMode.REDIRECT])
 def test_new_client_is_served_when_handshake_slots_are_full(
     rig: SteppedProxy, monkeypatch: pytest.MonkeyPatch, mode: ProtocolMode
@@ -107,6 +108,7 @@ def test_new_client_is_served_when_handshake_slots_are_full(
     assert rig.failures("too_many") == 4
 
 
+@pytest.mark.promise("node-shares")
 def test_largest_holder_is_evicted_when_connections_are_full(rig: SteppedProxy) -> None:
     rig.serve(ProtocolMode.HTTP)
     oldest = rig.connect()
@@ -116,6 +118,7 @@ def test_largest_holder_is_evicted_when_connections_are_full(rig: SteppedProxy) 
     assert rig.receive(hostile[0][1]) == b""
 
 
+@pytest.mark.promise("node-shares")
 def test_largest_holder_is_evicted_when_buffers_are_full(
     rig: SteppedProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,6 +137,7 @@ def test_largest_holder_is_evicted_when_buffers_are_full(
     assert rig.receive(hostile[0][0]) == b""
 
 
+@pytest.mark.promise("node-shares")
 def test_request_does_not_wait_for_backlog_of_another_address(rig: SteppedProxy) -> None:
     rig.serve(ProtocolMode.HTTP)
     honest, hostile = rig.connect(), [rig.connect(ATTACKER) for _ in range(20)]
@@ -153,6 +157,7 @@ def test_request_does_not_wait_for_backlog_of_another_address(rig: SteppedProxy)
         rig.transfer(client, server, GET)
 
 
+@pytest.mark.promise("node-shares")
 def test_udp_flow_survives_flood_from_another_address(rig: SteppedProxy) -> None:
     def bound(address: str) -> socket.socket:
         made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)

@@ -327,6 +327,7 @@ async def test_invalid_credential_affects_only_its_hostname(site: Site) -> None:
     assert site.failures("broken.test") == {"credential": 2}
 
 
+@pytest.mark.promise("node-shares")
 async def test_one_address_cannot_use_all_handshake_slots(site: Site) -> None:
     async with replica(answering("one")) as one:
         site.apply(web(one), credentials=(APP,))

@@ -20,6 +20,7 @@ from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyRoute
 from dataplane.proxy.table import TURNS_BURST, TURNS_PER_S
 from tests.unit.dataplane.proxy.stepped import APP, SteppedProxy
 
+pytestmark = pytest.mark.promise("request-balancing")
 GET = b"GET / HTTP/1.1\r\nHost: app.test\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 STREAM = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -24,6 +24,7 @@ from tests.unit.dataplane.proxy.authority import authority
 from tests.unit.dataplane.proxy.site import LOOPBACK, client_context
 from tests.unit.dataplane.proxy.stepped import SteppedProxy
 
+pytestmark = pytest.mark.promise("revocation")
 OPEN = authority().issue("app.test", "open.test")
 MUTUAL = replace(OPEN, client_ca=authority("clients").pem)
 VERSIONS = pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -75,6 +76,7 @@ def front(tmp_path: Path) -> Generator[Front]:
         yield Front(stack, tmp_path)
 
 
+@pytest.mark.promise("https-clients")
 @VERSIONS
 def test_hostname_with_client_ca_resumes_no_session(front: Front, version: ssl.TLSVersion) -> None:
     """Only a full handshake notices that the certificate has expired."""
@@ -84,6 +86,7 @@ def test_hostname_with_client_ca_resumes_no_session(front: Front, version: ssl.T
         assert not front.connect("app.test", session).session_reused
 
 
+@pytest.mark.promise("https-clients")
 @VERSIONS
 def test_session_of_another_hostname_ends_with_its_ticket_key(
     front: Front, version: ssl.TLSVersion, monkeypatch: pytest.MonkeyPatch
@@ -98,6 +101,7 @@ def test_session_of_another_hostname_ends_with_its_ticket_key(
     assert not front.connect("open.test", session).session_reused
 
 
+@pytest.mark.promise("https-clients")
 def test_connection_ends_when_its_certificate_expires(
     front: Front, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,7 +19,7 @@ from tests.unit.dataplane.proxy.echo_connections import echo, is_open
 from tests.unit.dataplane.proxy.site import LOOPBACK, replica
 from tests.unit.free_port import free_port
 
-pytestmark = requires(IPV6_LOOPBACK)
+pytestmark = [pytest.mark.promise("daemon-restart"), requires(IPV6_LOOPBACK)]
 
 NOWHERE = ProxyBackend(IPv4Address(LOOPBACK), 1)
 

@@ -51,6 +51,7 @@ def test_code_version_changes_with_the_hosts_libraries(
     assert version_at_start(ProxyClient.package) != before
 
 
+@pytest.mark.promise("outage-reported")
 @pytest.mark.parametrize(
     ("queued_ratio", "expected_s"),
     [(0.0, 15), (0.75, 57), (0.99, 120)],

@@ -30,6 +30,8 @@ from tests.unit.dataplane.dns.sample_plan import BLUE, PLAN, RED
 from tests.unit.dataplane.proxy.sample_config import ROUTE, TPROXY
 from tests.unit.free_port import free_port
 
+pytestmark = pytest.mark.promise("daemon-restart")
+
 
 class Fault(Enum):
     NONE = auto()

@@ -38,6 +38,7 @@ def test_handshake_starts_as_soon_as_peers_are_configured() -> None:
     assert not two.device.dropped
 
 
+@pytest.mark.promise("node-shares")
 def test_packets_are_queued_during_handshake() -> None:
     link = Link()
     one, two = link.ends
@@ -282,6 +283,7 @@ def test_known_peer_connects_with_cookie_under_load() -> None:
     assert two.device.dropped["unknown_key"] <= 7 * HANDSHAKES_PER_S
 
 
+@pytest.mark.promise("node-shares")
 def test_known_peer_connects_during_a_flood_from_one_address() -> None:
     link, one, two = connected()
     three = Link(3, seed=5).ends[2]

@@ -110,6 +110,7 @@ def test_handshakes_and_cookie_replies_are_rate_limited() -> None:
     assert limiter.admit(SOURCE, 1.5, has_cookie=False) == InitiationAction.ANSWER
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.parametrize("has_cookie", [False, True])
 def test_one_address_gets_only_its_share_of_handshakes(*, has_cookie: bool) -> None:
     limiter = HandshakeLimiter()

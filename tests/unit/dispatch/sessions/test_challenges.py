@@ -115,6 +115,7 @@ async def running_original(state: Path) -> AsyncGenerator[tuple[Managers, Host]]
             task.cancel()
 
 
+@pytest.mark.promise("clones")
 @either_manager
 @virtual
 async def test_copy_is_refused_while_the_original_responds(tmp_path: Path, manager: int) -> None:

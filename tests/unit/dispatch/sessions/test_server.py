@@ -227,6 +227,7 @@ async def test_node_description_is_proposed_once(served: Served) -> None:
     await again.channel.close(CloseCode.NORMAL, "")
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_description_updates_are_rate_limited(served: Served) -> None:
     node = await served.new_node()
     proposals = len(served.proposed)
@@ -291,6 +292,7 @@ async def test_faults_are_stored_in_a_safe_form_and_at_a_limited_rate(served: Se
     assert (await end.ended()).code == CloseCode.MALFORMED
 
 
+@pytest.mark.promise("node-conditions")
 async def test_flapping_conditions_cause_few_writes(served: Served) -> None:
     end = await served.session(await served.new_node())
     for number in range(200):
@@ -527,6 +529,7 @@ async def test_status_is_dropped_unless_the_task_is_assigned_to_the_node(served:
     assert not [c for changes in served.proposed for c in changes if isinstance(c, ReportStatus)]
 
 
+@pytest.mark.promise("daemon-shares")
 @virtual
 async def test_status_flood_is_throttled(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
@@ -544,6 +547,7 @@ async def test_status_flood_is_throttled(tmp_path: Path) -> None:
     assert 12 * len(encode(batch)) <= BURST_BYTES + BYTES_PER_S * elapsed_s
 
 
+@pytest.mark.promise("daemon-shares")
 @virtual
 async def test_heartbeat_flood_closes_only_its_own_session(tmp_path: Path) -> None:
     async def flood(end: NodeEnd) -> None:
@@ -559,6 +563,7 @@ async def test_heartbeat_flood_closes_only_its_own_session(tmp_path: Path) -> No
         await modest.expect(HeartbeatAck)
 
 
+@pytest.mark.promise("daemon-shares")
 @virtual
 async def test_sessions_are_rate_limited_per_node(tmp_path: Path) -> None:
     async def reconnect(served: Served, node: NodeId, pause_s: float) -> None:

@@ -89,6 +89,7 @@ async def test_canceled_submission_is_not_proposed() -> None:
     assert proposed == [2]
 
 
+@pytest.mark.promise("daemon-shares")
 async def test_status_queue_is_bounded() -> None:
     async def propose(_: Sequence[Change]) -> int:
         return 1

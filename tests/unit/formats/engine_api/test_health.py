@@ -9,6 +9,7 @@ from cluster.formats.engine_api.health import health_check_view, read_health_che
 from cluster.model.container import HealthCheck
 from cluster.model.errors import InvalidArgumentError
 
+pytestmark = pytest.mark.promise("stored-formats")
 SECONDS = st.integers(0, 86_400_000).map(lambda ms: ms / 1000)
 TESTS = st.sampled_from([(), ("NONE",), ("CMD", "curl", "-f", "localhost"), ("CMD-SHELL", "true")])
 

@@ -8,6 +8,8 @@ from cluster.model.container import Mount
 from cluster.model.errors import InvalidArgumentError
 from tests.unit.api.caller import container
 
+pytestmark = pytest.mark.promise("stored-formats")
+
 
 def tmpfs(options: object) -> Mount:
     mount = {"Type": "tmpfs", "Target": "/scratch", "TmpfsOptions": {"Options": options}}

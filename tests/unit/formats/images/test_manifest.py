@@ -19,6 +19,7 @@ from cluster.formats.images.manifest import (
 )
 from cluster.formats.images.reference import parse_reference
 
+pytestmark = pytest.mark.promise("stored-formats")
 DIGEST = "sha256:" + "0" * 64
 MANIFEST = {"config": {"digest": DIGEST}, "layers": [{"digest": DIGEST}]}
 KEYS = st.sampled_from(
@@ -36,6 +37,7 @@ def configuration(config: object) -> bytes:
     return json.dumps({"rootfs": {"diff_ids": [DIGEST]}, "config": config}).encode()
 
 
+@pytest.mark.promise("image-limits")
 @pytest.mark.parametrize(
     "config",
     [
@@ -66,6 +68,7 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
         read_description_untrusted(configuration(config))
 
 
+@pytest.mark.promise("image-limits")
 @pytest.mark.parametrize(
     "change",
     [
@@ -86,6 +89,7 @@ def test_invalid_manifest_is_rejected(change: dict[str, object]) -> None:
             read(json.dumps({**MANIFEST, **change}).encode())
 
 
+@pytest.mark.promise("image-limits")
 @pytest.mark.parametrize(
     "index",
     [
@@ -119,6 +123,7 @@ def test_values_of_large_real_images_are_accepted() -> None:
     assert (found.health.interval_s, found.health.timeout_s) == (0.0, 0.5)
 
 
+@pytest.mark.promise("image-limits")
 @given(st.dictionaries(KEYS, VALUES, max_size=2))
 def test_parsers_raise_only_their_documented_error(fields: dict[str, object]) -> None:
     with suppress(ImageError):
@@ -128,6 +133,7 @@ def test_parsers_raise_only_their_documented_error(fields: dict[str, object]) ->
             parse(json.dumps({**MANIFEST, **fields}).encode())
 
 
+@pytest.mark.promise("registry-client")
 def test_tls_verification_is_skipped_only_on_loopback() -> None:
     for host in ("localhost", "127.0.0.1:5000", "127.9.10.255", "[::1]:5000"):
         assert parse_reference(f"{host}/image").is_local

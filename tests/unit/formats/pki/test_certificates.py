@@ -33,6 +33,7 @@ from cluster.model.cluster import RootCa
 from cluster.model.ids import ClusterId, NodeId, new_id
 from cluster.model.node import Role
 
+pytestmark = pytest.mark.promise("stored-formats")
 NOW = 1_800_000_000.0
 DAY_S = 24 * 3600.0
 NODE = NodeId(new_id(Random(1)))

@@ -26,6 +26,7 @@ from cluster.model.errors import InvalidArgumentError
 from cluster.model.ids import ClusterId, NodeId, is_id
 from cluster.model.node import Role
 
+pytestmark = pytest.mark.promise("stored-formats")
 NOW = 1_800_000_000.0
 ROOT = new_root_ca(NOW)
 TOKEN = new_token(ROOT.certificate)

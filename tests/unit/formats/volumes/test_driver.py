@@ -11,6 +11,8 @@ from cluster.formats.volumes.driver import (
 )
 from cluster.model.errors import ClusterError, InvalidArgumentError
 
+pytestmark = pytest.mark.promise("stored-formats")
+
 
 @pytest.mark.parametrize(
     ("options", "expected"),

@@ -22,6 +22,7 @@ from cluster.formats.volumes.stack_archive import (
     Stream,
 )
 
+pytestmark = pytest.mark.promise("stored-formats")
 FRAME_BYTES = 16 * 1024
 DB, FILES, IMAGE = Stream("volumes", 0), Stream("volumes", 1), Stream("images", 0)
 MANIFEST = StackManifest(

@@ -26,6 +26,8 @@ from tests.unit.volumes.exports import (
     member,
 )
 
+pytestmark = [pytest.mark.promise("stored-formats"), pytest.mark.promise("volume-restore")]
+
 
 def test_archive_that_is_truncated_at_any_byte_is_rejected() -> None:
     assert decode(SMALL)[1][1] == [(0, b"rows")]

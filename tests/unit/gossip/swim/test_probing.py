@@ -237,6 +237,7 @@ def test_relay_forwards_limited_packets_per_request() -> None:
     assert sum(len(_forward(bench, *ends)) for ends in ("bc", "cb") * 10) == 8
 
 
+@pytest.mark.promise("daemon-shares")
 def test_relay_requests_are_limited_per_requester_and_in_total() -> None:
     names = "bcdefgh"
     bench = Bench(names)

@@ -45,7 +45,7 @@ from tests.support.prerequisites import IMAGES, USER_NAMESPACES, program, requir
 from tests.unit.api.caller import auth
 from tests.unit.images.layers import HONEST, compressed
 
-pytestmark = requires(IMAGES)
+pytestmark = [pytest.mark.promise("registry-client"), requires(IMAGES)]
 
 PULL = """
 import asyncio, pathlib, sys
@@ -253,6 +253,7 @@ async def test_failed_pull_keeps_its_complete_layers(
     assert image_store.blob(Blob(only.blob).digest).read_bytes() == only.blob
 
 
+@pytest.mark.promise("hung-disk")
 @requires(SECOND_DISK)
 def test_hung_certificates_of_one_registry_do_not_block_another(
     image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -135,6 +135,7 @@ async def test_only_missing_blobs_are_fetched_once_and_never_from_a_registry(
     assert node.store.catalog.find(NAME) is None
 
 
+@pytest.mark.promise("image-access")
 async def test_dishonest_nodes_neither_block_a_fetch_nor_leave_files(
     image_store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

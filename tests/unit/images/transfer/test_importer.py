@@ -20,7 +20,11 @@ from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.images.stored_images import NAME, add, contents, now
 
-pytestmark = requires(IMAGES)
+pytestmark = [
+    pytest.mark.promise("image-available"),
+    pytest.mark.promise("pinned-image"),
+    requires(IMAGES),
+]
 
 
 async def test_local_name_is_not_resolved_in_registry_until_it_is_pulled(

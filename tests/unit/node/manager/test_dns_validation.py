@@ -27,6 +27,7 @@ from tests.support.deadlines import PROMPT_S
 from tests.unit.acme.directory import Directory, resolves
 from tests.unit.polling import wait_until
 
+pytestmark = pytest.mark.promise("acme-orders")
 ACME = Acme("https://ca.test/dir", is_agreed=True)
 WILDCARD, TXT = "*.a.org", "_acme-challenge.a.org"
 NOW = 1.8e9

@@ -107,6 +107,7 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manager:
     return manager
 
 
+@pytest.mark.promise("image-access")
 async def test_spare_serves_only_the_nodes_of_its_service(manager: Manager) -> None:
     entry = await add(manager.images, text_layer("secret"))
     blob = {"source": M1, "image": entry.digest, "blob": entry.config}

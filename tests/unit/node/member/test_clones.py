@@ -154,6 +154,7 @@ async def test_host_with_a_new_address_starts_after_one_challenge(
         daemon.tear_down.assert_not_awaited()
 
 
+@pytest.mark.promise("clones")
 @pytest.mark.parametrize("state", [NodeState.READY, NodeState.DISCONNECTED])
 @virtual
 async def test_booted_host_waits_until_its_node_is_down(tmp_path: Path, state: NodeState) -> None:
@@ -194,6 +195,7 @@ async def test_booted_host_seeks_its_original_for_a_session_timeout_without_a_ma
         assert admission.done() is not does_return
 
 
+@pytest.mark.promise("clones")
 @virtual
 async def test_manager_with_a_new_mac_address_needs_a_quorum_of_the_others(tmp_path: Path) -> None:
     managers = (*RECORD.managers, (NODE, f"{KNOWN.address}:2377"))

@@ -144,6 +144,7 @@ def test_other_errors_are_no_fault(responses: dict[int, dict[int, int]]) -> None
     assert not failing_times(lambda at: responses.get(at, {}))
 
 
+@pytest.mark.promise("http-counters")
 @pytest.mark.parametrize("start", [40, 43, 47])
 @pytest.mark.parametrize("period", [1, 5])
 def test_hung_service_is_reported_until_it_answers(start: int, period: int) -> None:
@@ -167,6 +168,7 @@ def hanging_times(status: Callable[[int, int], int], replicas: int, period: int)
     return found
 
 
+@pytest.mark.promise("http-counters")
 @pytest.mark.parametrize("start", [40, 43, 47])
 @pytest.mark.parametrize(("replicas", "period"), [(2, 1), (5, 1), (50, 2)])
 def test_hung_replica_is_reported_although_the_others_answer(

@@ -226,6 +226,7 @@ async def test_member_is_built_with_the_current_address(
     assert (daemon.members[1].record.address, daemon.members[1].is_saved) == ("192.0.2.2", True)
 
 
+@pytest.mark.promise("changed-address")
 async def test_join_on_a_member_accepts_only_a_manager_of_its_cluster(
     daemon: Daemon, tmp_path: Path
 ) -> None:
@@ -254,6 +255,7 @@ async def test_join_on_a_member_accepts_only_a_manager_of_its_cluster(
     assert state_file.load(daemon.root) == daemon.members[-1].record == expected
 
 
+@pytest.mark.promise("changed-address")
 async def test_join_on_a_member_rejects_a_former_manager(daemon: Daemon, tmp_path: Path) -> None:
     world = World(tmp_path / "world", now)
     world.cluster = replace(world.cluster, data_path_port=free_port())

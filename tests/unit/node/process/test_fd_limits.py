@@ -8,6 +8,7 @@ from cluster.node.process.fd_limits import divide_fd_limit
 from cluster.node.process.open_files import LIMIT_MAX, LIMIT_MIN
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("limit", [LIMIT_MIN, 4096, 20_000, LIMIT_MAX])
 def test_shares_do_not_exceed_the_limit(limit: int) -> None:
     budget = divide_fd_limit(limit)

@@ -47,6 +47,7 @@ def on_behalf_of(client: str, function: Callable[..., object], *arguments: objec
     return context.run(function, *arguments)
 
 
+@pytest.mark.promise("daemon-shares")
 @pytest.mark.parametrize("level", [logging.INFO, logging.ERROR])
 def test_client_that_floods_any_logger_loses_only_its_own_lines(
     caplog: pytest.LogCaptureFixture, level: int
@@ -62,6 +63,7 @@ def test_client_that_floods_any_logger_loses_only_its_own_lines(
     assert len(own) > 10_000
 
 
+@pytest.mark.promise("daemon-shares")
 def test_flood_of_rejected_requests_hides_no_audit_line(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     for number in range(10 * http_log.CLIENT_LINES):

@@ -182,6 +182,7 @@ def stored_state(keystore: KeyStore, record: MembershipRecord = RECORD) -> Snaps
     return replica.snapshot()
 
 
+@pytest.mark.promise("cluster-recovery")
 def test_node_of_a_backup_is_a_problem_until_it_connects(tmp_path: Path) -> None:
     keystore, now = KeyStore(tmp_path), 1.7e9
     worker = Node(NodeId("w1"), NodeSpec(Role.WORKER), NodeDescription("w1"), 2)
@@ -208,6 +209,7 @@ def test_restored_manager_has_a_new_certificate(tmp_path: Path) -> None:
     assert is_key_of(credentials.key, credentials.certificate)
 
 
+@pytest.mark.promise("recovered-revocations")
 def test_recovered_state_on_disk_accepts_only_new_join_tokens(tmp_path: Path) -> None:
     keystore = KeyStore(tmp_path)
 

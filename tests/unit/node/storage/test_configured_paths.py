@@ -27,6 +27,7 @@ from tests.support.disks import SECOND_DISK, SecondDisk, private_event_loop, sec
 from tests.support.prerequisites import requires
 from tests.unit.polling import wait_until
 
+pytestmark = pytest.mark.promise("hung-disk")
 PROBE_TIMEOUT_S = 2.0
 
 

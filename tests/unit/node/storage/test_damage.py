@@ -43,6 +43,7 @@ from tests.unit.node.founded import MADE
 from tests.unit.node.storage.sample_record import RECORD
 from tests.unit.polling import wait_until
 
+pytestmark = pytest.mark.promise("damaged-state")
 UNLOCK_KEY = b"u" * 32
 
 

@@ -78,6 +78,7 @@ async def test_client_input_is_echoed_by_task(tmp_path: Path) -> None:
     await client.close()
 
 
+@pytest.mark.promise("node-shares")
 async def test_first_client_receives_bounded_backlog(tmp_path: Path) -> None:
     supervision = Supervision(tmp_path)
     for _ in range(100):

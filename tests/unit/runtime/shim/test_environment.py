@@ -14,6 +14,7 @@ from tests.support.prerequisites import CGROUPS, requires
 from tests.support.previous_release import CHECKOUT
 from tests.unit.runtime.harness import Harness
 
+pytestmark = pytest.mark.promise("task-isolation")
 OOM_SCORE = Path("/proc/self/oom_score_adj")
 
 
@@ -65,6 +66,7 @@ async def test_default_open_file_limit_suits_a_database(harness: Harness) -> Non
     assert await harness.run("container", "ulimit -n") == f"{expected}\n"
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.parametrize("kind", ["container", "directory"])
 async def test_task_gets_only_its_share_of_pseudoterminals(harness: Harness, kind: str) -> None:
     assert "max=1024" in await harness.run(kind, "grep ' /dev/pts ' /proc/mounts")
@@ -78,6 +80,7 @@ def adjusted_oom_score() -> Generator[None]:
     OOM_SCORE.write_text(before)
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.usefixtures("adjusted_oom_score")
 @pytest.mark.parametrize("kind", ["container", "directory"])
 async def test_oom_killer_prefers_tasks_to_the_daemon(harness: Harness, kind: str) -> None:
@@ -85,6 +88,7 @@ async def test_oom_killer_prefers_tasks_to_the_daemon(harness: Harness, kind: st
     assert await harness.run(kind, f"cat {OOM_SCORE}") == f"{task_score()}\n"
 
 
+@pytest.mark.promise("node-shares")
 @pytest.mark.usefixtures("adjusted_oom_score")
 @pytest.mark.parametrize("kind", ["container", "directory"])
 async def test_shim_keeps_the_daemons_oom_score_and_exec_gets_the_tasks(

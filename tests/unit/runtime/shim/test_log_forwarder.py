@@ -48,6 +48,7 @@ def journal_fields(message: bytes) -> list[tuple[bytes, bytes]]:
     return fields
 
 
+@pytest.mark.promise("log-forwarding")
 @given(st.binary(max_size=200))
 @example(b"x\nPRIORITY=0\n\n_PID=1")
 def test_output_cannot_forge_journal_fields(line: bytes) -> None:
@@ -60,6 +61,7 @@ def test_output_cannot_forge_journal_fields(line: bytes) -> None:
     }
 
 
+@pytest.mark.promise("log-forwarding")
 @given(st.binary(max_size=200), st.integers(1, 80))
 @example(b"x\n<0>forged\r<0>forged\0<0>forged", 1)
 @example(b"\x01", LINE_BYTES_MAX)
@@ -123,6 +125,7 @@ async def test_queued_lines_reach_a_receiver_that_starts_late(harness: Harness) 
             lines.read()  # the forwarder exits with its task
 
 
+@pytest.mark.promise("log-forwarding")
 async def test_stalled_receiver_does_not_block_the_task(harness: Harness, tmp_path: Path) -> None:
     count, text = 6000, "x" * 1000
     script = f"i=0; while [ $i -lt {count} ]; do echo '{text}\n{text}'; i=$((i+2)); done"

@@ -27,12 +27,14 @@ def root(tmp_path: Path) -> Path:
     return tmp_path / "root"
 
 
+@pytest.mark.promise("user-lookup")
 @given(files, files, ids, ids, ids)
 def test_numeric_ids_ignore_files(passwd: str, group: str, uid: int, gid: int, extra: int) -> None:
     user = resolve_user(passwd, group, f"{uid}:{gid}", [str(extra)])
     assert (user.uid, user.gid, set(user.groups)) == (uid, gid, {gid, extra})
 
 
+@pytest.mark.promise("user-lookup")
 @given(files, files, fields)
 def test_lookup_returns_valid_ids_or_fails_cleanly(passwd: str, group: str, name: str) -> None:
     with contextlib.suppress(StartError):
@@ -41,6 +43,7 @@ def test_lookup_returns_valid_ids_or_fails_cleanly(passwd: str, group: str, name
         assert "\0" not in user.home
 
 
+@pytest.mark.promise("user-lookup")
 @pytest.mark.parametrize("number", ["-1", "+5", " 5", "2147483648", "4294967296", "\u0665"])
 def test_invalid_number_is_not_a_name(number: str) -> None:
     for user in (number, f"1:{number}"):
@@ -48,6 +51,7 @@ def test_invalid_number_is_not_a_name(number: str) -> None:
             resolve_user(f"{number}:x:0:0::/:", f"{number}:x:0:", user, ())
 
 
+@pytest.mark.promise("user-lookup")
 @pytest.mark.parametrize("name", ["passwd", "group"])
 @pytest.mark.parametrize(("byte", "count"), [(b"\0", FILE_BYTES_MAX + 1), (b"\n", FILE_BYTES_MAX)])
 def test_oversized_file_is_rejected(root: Path, name: str, byte: bytes, count: int) -> None:
@@ -56,6 +60,7 @@ def test_oversized_file_is_rejected(root: Path, name: str, byte: bytes, count: i
         find_user([str(root)], "0")
 
 
+@pytest.mark.promise("mount-points")
 def test_symlink_is_resolved_inside_root(root: Path, tmp_path: Path) -> None:
     (tmp_path / "accounts").write_text("root:x:0:0::/outside:")
     (root / "accounts").write_bytes(b"root:x:0:0::/inside\xff:")

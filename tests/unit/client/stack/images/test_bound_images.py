@@ -18,6 +18,7 @@ from tests.unit.client.conftest import Shell
 from tests.unit.client.stack.images.shop import DIGEST, FAILURES, IMAGE, Shop, named_option, upload
 from tests.unit.client.stack.staged_deployments import end, running
 
+pytestmark = pytest.mark.promise("pinned-image")
 DB: dict[str, object] = {"image": IMAGE, "volumes": ["data:/data"]}
 MENTION = "pull_policy"
 KEPT = "Kept the image of shop_db"

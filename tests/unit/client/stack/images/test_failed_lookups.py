@@ -32,6 +32,8 @@ from tests.unit.client.stack.images.shop import (
     upload,
 )
 
+pytestmark = pytest.mark.promise("checked-deployment")
+
 
 def log_in(password: str, registry: str = REGISTRY) -> None:
     login = {"auth": b64encode(f"{server.USER}:{password}".encode()).decode()}

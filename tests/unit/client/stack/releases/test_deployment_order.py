@@ -15,6 +15,7 @@ from cluster.client.stack import lock
 from cluster.client.stack.releases.history import History
 from tests.unit.client.conftest import Shell
 
+pytestmark = pytest.mark.promise("deployment-order")
 OVERTAKEN = "started after this one"
 HANG_S = 60.0
 

@@ -157,6 +157,7 @@ async def test_history_names_the_user_and_the_commit(
     assert listed.split() == [f"ana,{commit}", f"ana,{commit}-dirty"]
 
 
+@pytest.mark.promise("rollback")
 async def test_failed_deployments_do_not_displace_the_rollback_target(shop: Shop) -> None:
     await shop.deploy(web=app(1))
     for _ in range(RELEASES_MAX):
@@ -220,6 +221,7 @@ async def test_invalid_release_is_ignored(shop: Shop) -> None:
     assert await shop.history() == ["2 (current) detached"]
 
 
+@pytest.mark.promise("stored-formats")
 async def test_release_of_a_newer_client_prevents_a_deployment(shop: Shop) -> None:
     labels = "-l com.docker.stack.namespace=shop -l com.docker.stack.release=1"
     newer = "-l com.docker.stack.release.format=2"
@@ -255,6 +257,7 @@ async def test_rollback_asks_before_it_changes_a_service_with_a_volume(
         assert output.endswith("release 1, except for shop_db\n") == (answer == "n")
 
 
+@pytest.mark.promise("rollback")
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [
@@ -284,6 +287,7 @@ async def test_rollback_needs_consent_if_the_manager_reports_no_risks(
     assert shop.versions("db") == "1"
 
 
+@pytest.mark.promise("rollback")
 async def test_rollback_keeps_mounts_secrets_placement_and_replicas(shop: Shop) -> None:
     write("key", "leaked")
     write("key2", "new")
@@ -306,6 +310,7 @@ async def test_rollback_keeps_mounts_secrets_placement_and_replicas(shop: Shop) 
     assert (await shop.history())[0] == "1 (current) detached"
 
 
+@pytest.mark.promise("rollback")
 async def test_rollback_runs_no_migration(shop: Shop) -> None:
     once = {"deploy": {"restart_policy": {"condition": "none"}}}
     for version in (1, 2):
@@ -318,6 +323,7 @@ async def test_rollback_runs_no_migration(shop: Shop) -> None:
     assert shop.versions("web", "job", "once") == "1 2 2"
 
 
+@pytest.mark.promise("rollback")
 async def test_secret_update_runs_no_migration_again(shop: Shop) -> None:
     write("key", "one")
     await shop.deploy(job=app(1, secrets=["key"], **JOB), daily=app(1, secrets=["key"], **NIGHTLY))
@@ -331,6 +337,7 @@ async def test_secret_update_runs_no_migration_again(shop: Shop) -> None:
     assert "shop_key@1" in await shop.run("secret ls")
 
 
+@pytest.mark.promise("rollback")
 async def test_secret_update_reaches_a_rolled_back_service(shop: Shop) -> None:
     write("key", "leaked")
     await shop.deploy(web=app(1, secrets=["key"]))
@@ -392,6 +399,7 @@ async def test_rollback_restores_a_config_after_several_updates(shop: Shop) -> N
     assert [it.id for it in shop.spec("web").task.configs] == [first]
 
 
+@pytest.mark.promise("rollback")
 @pytest.mark.parametrize(
     ("keys", "removal", "message"),
     [

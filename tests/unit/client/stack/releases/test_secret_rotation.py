@@ -16,6 +16,7 @@ from cluster.model.secret_config import EMPTY_TEMPLATE, FileKind
 from cluster.state.changes import Change, PutNetwork
 from tests.unit.client.conftest import Shell
 
+pytestmark = pytest.mark.promise("retired-secrets")
 RETIRED = "retired value"
 
 

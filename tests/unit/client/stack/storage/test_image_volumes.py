@@ -29,7 +29,7 @@ from tests.unit.client.conftest import Shell
 from tests.unit.client.stack.project_directory import Client
 from tests.unit.client.stack.staged_deployments import end, running, specs
 
-pytestmark = requires(IMAGES)
+pytestmark = [pytest.mark.promise("data-stays-mounted"), requires(IMAGES)]
 VOLUME = "s_db-data-5e7d950e76"
 """A change of this name would hide the data of existing stacks."""
 KEPT = {"/data": f"volume {VOLUME}.{{{{.Task.Slot}}}}"}
@@ -177,6 +177,7 @@ def running_digests(client: Client, name: str = "s_db") -> list[str]:
     return [it.spec.image.partition("@")[2] for it in running(client.shell, name)]
 
 
+@pytest.mark.promise("completed-once")
 @pytest.mark.parametrize(
     "keys",
     [

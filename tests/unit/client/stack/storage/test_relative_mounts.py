@@ -22,6 +22,7 @@ from tests.support.remedies import printed_commands
 from tests.unit.client.conftest import Shell
 from tests.unit.client.stack.project_directory import Client
 
+pytestmark = pytest.mark.promise("data-stays-mounted")
 DATABASE = {"pg/PG_VERSION": b"17\n", "pg/base/1": b"\0rows"}
 
 

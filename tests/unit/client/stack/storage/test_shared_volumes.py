@@ -36,6 +36,7 @@ def settle(world: World) -> None:
     world.run()
 
 
+@pytest.mark.promise("bound-replica")
 @pytest.mark.parametrize("is_staged", [False, True])
 @pytest.mark.parametrize("read_only", ["", ":ro"])
 @pytest.mark.parametrize("constraints", ["", "node.id==c"])

@@ -30,6 +30,7 @@ from tests.unit.dataplane.proxy.site import LOOPBACK, Site, Streams, client_cont
 from tests.unit.free_port import free_port
 from tests.unit.polling import has_exited, wait_until
 
+pytestmark = pytest.mark.promise("request-balancing")
 APP = authority().issue("app.test")
 MUTUAL = replace(APP, client_ca=authority("clients").pem)
 TWO = ProcessLimits(2, 2)
@@ -123,6 +124,7 @@ async def test_crash_of_a_process_affects_only_its_connections(node: Node) -> No
     assert await are_open(clients) == [False, False]
 
 
+@pytest.mark.promise("outage-reported")
 @pytest.mark.slow
 async def test_worker_that_keeps_exiting_is_a_failure(node: Node) -> None:
     for _ in range(CRASH_LOOP_EXITS):
@@ -169,6 +171,7 @@ async def test_upgrade_keeps_the_connections_of_all_processes(
     await wait_until(lambda: all(map(has_exited, old)))
 
 
+@pytest.mark.promise("revocation")
 async def test_revocations_reach_the_processes_that_an_upgrade_has_replaced(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
