@@ -37,7 +37,7 @@ GATEWAY_POOLS = (
 """A new cluster takes the first of these ranges that its host does not use.
 
 A pool cannot be changed, so it must suit the hosts that join later. The first is reserved address
-space (RFC 1112), because clouds, VPNs and container engines use all private ranges (decision 0119).
+space (RFC 1112), because clouds, VPNs and container engines use all private ranges.
 """
 PROXY_SUBNET = IPv4Network("10.72.87.0/24")
 """The source addresses of the HTTPS proxy for tasks that expect a reverse proxy.

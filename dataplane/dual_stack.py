@@ -3,7 +3,7 @@
 IPv4 is the identity of every task, VIP and node. An IPv6 address is the IPv6 subnet plus the offset
 of the IPv4 address in its subnet, so IPv6 needs no allocator, gossip record or MAC address.
 
-Source: RFC 4193 (unique local addresses); decision 0032.
+Source: RFC 4193 (unique local addresses); `docs/design/data-plane.md`.
 """
 
 import hashlib

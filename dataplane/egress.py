@@ -3,7 +3,7 @@
 The kernel enforces addresses (`dataplane.kernel.rules.egress_rules`). For a name, the DNS sidecar
 *grants* the addresses of each answer before the task receives it (`dataplane.dns.egress`).
 
-Source: decision 0071.
+Source: `docs/design/data-plane.md`.
 """
 
 import hashlib

@@ -3,7 +3,7 @@
 A worker can forge its report, so the types bound every field. Text has no character that means
 anything to a terminal or to YAML, and cannot be a wildcard or an address range.
 
-Source: decision 0070.
+Source: `docs/design/data-plane.md`.
 """
 
 from bisect import bisect_right

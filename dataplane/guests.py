@@ -4,7 +4,7 @@ A guest is behind one more device of a sandbox, and takes over that sandbox's ov
 router and name server is the network's gateway address, which no task has. VIPs, DNS and filters
 stay in the sandbox, where the guest cannot change them.
 
-Source: decision 0033.
+Source: `docs/design/data-plane.md`.
 """
 
 import hashlib

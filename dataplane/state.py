@@ -236,7 +236,7 @@ class Base:
     def route_mtu(self, mtu: int, *, is_encrypted: bool) -> int:
         """Return the largest packet to send and announce on an interface, or 0 if its MTU applies.
 
-        The interface still receives larger ones, as established connections need (decision 0080).
+        The interface still receives larger ones, as established connections need.
         """
         overhead = self.vxlan_bytes + WIREGUARD_OVERHEAD_BYTES
         link_mtu = mtu + overhead

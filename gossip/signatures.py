@@ -121,7 +121,7 @@ class Signatures:
         self, owner: str, signature: bytes, data: bytes, hlc: int, *, now: float
     ) -> bool:
         member, counters = self._core.members.get(owner), self._core.counters
-        # Future timestamps are counted but accepted (see decision record 0011).
+        # Future timestamps are counted but accepted (`docs/design/gossip.md`).
         counters.clocks_ahead += self._core.clock.is_ahead(hlc, now=now)
         counters.checked += 1
         is_signed = member is not None and self._core.keys.verify(

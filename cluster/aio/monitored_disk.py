@@ -1,6 +1,6 @@
 """Probes the file system of one of the daemon's directories that an operator has put elsewhere.
 
-Source: `docs/decisions/0102-paths-and-image-eviction.md`.
+Source: `docs/reference/volumes.md`.
 """
 
 import asyncio

@@ -9,7 +9,7 @@ Invariants:
 - A file system that hangs delays only the calls that need it, and each error names its mount point.
 - Each mount has at most `HELPERS_MAX` helpers and one probe, including those that cannot be killed.
 
-Source: `docs/decisions/0101-disks-of-tasks.md`.
+Source: `docs/design/volumes.md`.
 """
 
 import asyncio

@@ -8,7 +8,7 @@ Every command declares such a name with `name_argument`, so this is the only cod
 - A command that removes or overwrites something infers nothing.
 - A command prints each name that it infers, on standard error.
 
-Source: decision 0120.
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Callable, Iterable

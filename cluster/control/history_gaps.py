@@ -1,7 +1,7 @@
 """Tells from when on a service's task history, and so its logs, are complete (pure).
 
 The reaper records no deletions. They are inferred from the tasks that remain, so the answer errs
-toward a gap. Source: `docs/decisions/0122-failures-outlive-the-history.md`.
+toward a gap. Source: `docs/design/control-plane.md`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -9,7 +9,7 @@ Invariants:
 - A run starts only after the previous task has ended. A task on a DOWN node has not ended until
   the node reports that, or the reaper orphans the task.
 
-Source: `docs/decisions/0065-a-run-is-one-task.md`.
+Source: `docs/design/deployments.md`.
 """
 
 import math

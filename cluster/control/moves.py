@@ -9,7 +9,7 @@ A task moves for one of three reasons:
 - Its host is shutting down. The node itself stops the tasks that have not moved in time.
 
 Invariants: a replica that stores data in a local volume is never moved. A move does not change the
-service's update status. See `docs/decisions/0027-planned-replacements-prepare-first.md`.
+service's update status. See `docs/design/control-plane.md`.
 """
 
 from collections import Counter

@@ -7,7 +7,7 @@ outage that has lasted too long. No control loop depends on the record.
 Invariant: only a replica that serves ends an outage, unless the service no longer needs any. With
 `hivewire.ready`, that replica must be ready.
 
-Source: `docs/design/problems.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 from collections.abc import Iterable

@@ -13,7 +13,7 @@ Invariants:
 - A consequence has the remedy of its cause, and no remedy needs a leader while there is none.
 - Waiting times start at timestamps of the managers, which a worker cannot choose.
 
-Source: `docs/design/problems.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 from collections.abc import Iterable, Iterator

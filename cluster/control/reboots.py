@@ -4,7 +4,7 @@ While other nodes are expected to return, a node that has just rebooted receives
 each service. The other replicas stay pending. Managers need no timer for this, because the node
 itself clears `NodeDescription.has_just_rebooted`.
 
-Source: `docs/decisions/0031-shutdown-is-announced.md`.
+Source: `docs/design/node-lifecycle.md`.
 """
 
 import math

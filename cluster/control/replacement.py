@@ -13,7 +13,7 @@ scheduler does not start its replacement elsewhere (see `stateful`).
 
 This module reads no timers, because `liveness` records the elapsed time in `Node.absence`.
 
-Source: `docs/decisions/0026-task-replacement-is-delayed.md`.
+Source: `docs/design/node-lifecycle.md`.
 """
 
 from collections.abc import Iterable, Sequence

@@ -11,7 +11,7 @@ waits only once. (Docker Swarm updates further slots while it monitors the first
 
 A new task fails if it exits, or if it is *impaired*: it keeps running, but is unhealthy or does not
 listen. A paused update replaces no further task. It completes if none is left and all have
-recovered (`docs/decisions/0111-health-checks-stop-only-replaceable-tasks.md`).
+recovered (`docs/design/runtime.md`).
 
 Source: SwarmKit manager/orchestrator/update/updater.go (states, messages, failure criteria).
 """

@@ -4,7 +4,7 @@ On a disk of its own, each operation begins with a probe from a helper process, 
 continue while it runs. If one fails, the caller gets an error, and the operation is canceled. It
 keeps its locks until its call returns (`threads`), and then cleans up.
 
-Source: `docs/decisions/0102-paths-and-image-eviction.md`.
+Source: `docs/reference/volumes.md`.
 """
 
 import asyncio

@@ -5,7 +5,7 @@ The store may be on a disk of its own, which can hang at any moment.
 Invariant: the daemon accesses the store's files only through this module, never on the event loop
 or in another pool. `tests/support/store_audit.py` checks this in the tests that use a store.
 
-Source: `docs/decisions/0102-paths-and-image-eviction.md`.
+Source: `docs/reference/volumes.md`.
 """
 
 import asyncio

@@ -3,5 +3,5 @@
 Nothing here expires: a data root, a Raft log or a backup can skip any number of releases. Code that
 only talks to running nodes of the previous release is marked in place instead.
 
-Source: `docs/reference/formats.md`.
+Source: `docs/development/formats.md`.
 """

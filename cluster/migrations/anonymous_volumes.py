@@ -1,7 +1,7 @@
 """Selects the anonymous volumes of release 0.4.0 that must outlive their tasks.
 
 A node cannot tell whether a service has a `deploy` section, so it retains those of every stack.
-See `docs/design/control-plane.md`.
+See `docs/design/volumes.md`.
 """
 
 from collections.abc import Callable, Iterable, Mapping

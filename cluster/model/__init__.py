@@ -4,5 +4,5 @@ Each object consists of a spec, which is the desired state set by the user, and 
 the cluster has derived or observed. IP addresses are strings here, so that the values can be
 serialized directly; `dataplane` uses `ipaddress` objects.
 
-Field names and enum values are part of the wire and disk formats (see `docs/reference/formats.md`).
+Field names and enum values are part of the wire and disk formats (`docs/development/formats.md`).
 """

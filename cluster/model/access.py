@@ -12,7 +12,7 @@ A derived job (`hivewire.job-of`) is admitted wherever its parent is.
 Standalone containers never match, because their names are not unique in the cluster. Neither do
 aliases and hostnames.
 
-Source: decision 0038.
+Source: `docs/design/data-plane.md`.
 """
 
 from collections import defaultdict

@@ -1,6 +1,6 @@
 """Tells at which addresses a node may try another, and where NAT lies between two (pure).
 
-Reachability and NAT belong to a pair of nodes (decisions 0079 and 0119). The decisions here use all
+Reachability and NAT belong to a pair of nodes. The decisions here use all
 addresses of the two hosts, and the one at which gossip reaches the peer. `is_behind_nat` alone is
 about one node, and says only that its advertised address is a router's.
 """
@@ -37,7 +37,7 @@ def _is_private(address: str) -> bool:
 
 
 def _is_public(address: str) -> bool:
-    """Return whether an IP address needs no NAT. That holds for IPv6 (decision 0039)."""
+    """Return whether an IP address needs no NAT. That holds for IPv6."""
     return bool(address) and _range_of(address) is None
 
 

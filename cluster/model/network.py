@@ -135,7 +135,7 @@ def asks_for_encryption(options: Mapping[str, str]) -> bool:
 def encryption_cost(port: int = ENCRYPTED_PATH_PORT) -> str:
     """Return the note for a new cluster that encrypts all networks, and uses `port` for that.
 
-    The figures are those of `docs/reference/benchmarks.md`.
+    The figures are those of `docs/reference/performance.md`.
     """
     return (
         f"traffic between nodes is encrypted with WireGuard, so allow {port}/udp between them. In "

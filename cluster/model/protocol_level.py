@@ -10,7 +10,7 @@ Invariants:
 - The cluster's level never decreases, and no node is below it.
 - The cluster state contains nothing that is declared with a higher level (see `Since`).
 
-Source: `docs/reference/formats.md`.
+Source: `docs/development/formats.md`.
 """
 
 from collections.abc import Iterator, Mapping

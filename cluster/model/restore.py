@@ -1,6 +1,6 @@
 """The record of a `stack restore`, from which its remaining steps follow (pure).
 
-Source: `docs/design/restores.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from dataclasses import dataclass, field

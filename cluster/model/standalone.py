@@ -5,7 +5,7 @@ A standalone container is created by `docker run`.
 A guest is a workload that hivewire does not run, such as another program's network namespace or the
 host itself.
 
-Source: decision 0033.
+Source: `docs/design/data-plane.md`.
 """
 
 import re

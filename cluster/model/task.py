@@ -25,7 +25,7 @@ TIMESTAMP_S_MAX = 2**63 / 1e9
 """The latest valid timestamp (year 2262), because Linux stores time as 64-bit nanoseconds."""
 
 # These status messages are codes: nodes and managers of all releases store and compare them, so
-# they are part of the format and must not be reworded (`docs/design/problems.md`).
+# they are part of the format and must not be reworded (`docs/design/control-plane.md`).
 STARTING = "starting"
 """Status message of a task whose process has not started yet, or could not be started."""
 RESTARTING = "restarting"
@@ -106,7 +106,7 @@ class Readiness(IntEnum):
     It is independent of the task's state, health and phase. Load balancers obey it, while DNS and
     orchestration treat an unready replica like any other. The numbers are part of the formats.
 
-    Source: `docs/decisions/0115-only-load-balancers-obey-readiness.md`.
+    Source: `docs/design/runtime.md`.
     """
 
     UNCHECKED = 0

@@ -3,7 +3,7 @@
 A volume binding records which node stores a replica's local volume, so that the replica is always
 scheduled on the node that has its data.
 
-See `docs/guides/volumes.md` for the rules, and `docs/design/control-plane.md` for the reasons.
+See `docs/guides/volumes.md` for the rules, and `docs/design/volumes.md` for the reasons.
 """
 
 import re

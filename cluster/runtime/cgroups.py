@@ -5,7 +5,7 @@ the v1 controllers are used, below the daemon's own cgroup. In v2, only cgroups 
 can delegate controllers, so tasks are placed below the root instead of below the daemon.
 
 Device access is restricted independently of the limits, in whichever hierarchy accepts the policy
-of `devices`. docs/security/task-isolation.md describes nodes on which none does.
+of `devices`. docs/security/defenses.md describes nodes on which none does.
 
 Invariant: without a writable hierarchy, tasks still run, but without limits. `Cgroups.detect` then
 logs a warning.

@@ -6,7 +6,7 @@ the data to a renamed service, and through an export.
 
 An *owner* is the name of a replica, such as `shop_db.1` (`VolumeBinding.owner`).
 
-Source: `docs/decisions/0110-bound-replicas-keep-their-names.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections import defaultdict

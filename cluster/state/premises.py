@@ -1,6 +1,6 @@
 """Checks the facts on which a delayed transaction depends (pure, deterministic).
 
-Source: `docs/decisions/0094-transactions-state-their-premises.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 from collections.abc import Iterable

@@ -7,7 +7,7 @@ Invariants:
 - A step that does not apply to the current phase is ignored, so each can be repeated. Only the
   commit is rejected instead.
 
-Source: `docs/design/restores.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections.abc import Mapping

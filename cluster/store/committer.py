@@ -11,7 +11,7 @@ Invariants:
   meanwhile share the next one (`request_batch`).
 - A manager that keeps losing to other writers gets a turn (`turns`).
 
-Source: `docs/decisions/0103-one-way-to-commit-a-request.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 import asyncio

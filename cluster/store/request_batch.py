@@ -3,7 +3,7 @@
 Each request is decided against the state that the earlier ones would leave. The transaction
 therefore has the effect of all requests in their order, and costs one Raft commit.
 
-Source: `docs/decisions/0103-one-way-to-commit-a-request.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 from collections.abc import Sequence

@@ -3,7 +3,7 @@
 A node records the mount point and the identity of each directory in which such a replica starts. A
 device number would not do, because it can change at a reboot.
 
-Source: `docs/decisions/0101-disks-of-tasks.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections.abc import Iterable

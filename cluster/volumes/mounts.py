@@ -6,7 +6,7 @@ the pure `plan` module orders the mounts.
 
 Docker's well-known paths are redirected: binding the Docker socket mounts the node's API socket,
 and binding /var/lib/docker mounts the directory with the node's volumes. A mount of a parent
-directory such as /var/run does not include the API socket (see decision 0046).
+directory such as /var/run does not include the API socket (see `docs/design/runtime.md`).
 """
 
 import asyncio

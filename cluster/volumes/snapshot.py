@@ -16,7 +16,7 @@ A change sets a file's ctime, which no program can set back, with two exceptions
   but not for one with O_DIRECT.
 
 A file is therefore settled only if its ctime precedes the latest syncfs(2) by `SETTLE_S`.
-Source: inode(7), mmap(2); `docs/design/volume-exports.md`.
+Source: inode(7), mmap(2); `docs/design/volumes.md`.
 """
 # ruff: noqa: PTH112, PTH123
 

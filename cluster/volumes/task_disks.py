@@ -5,7 +5,7 @@ Invariants:
 - The directories of a bound replica are recorded before its process starts.
 - A check that fails changes no record. Only `accept` gives data up.
 
-Source: `docs/decisions/0101-disks-of-tasks.md`.
+Source: `docs/design/volumes.md`.
 """
 
 import asyncio

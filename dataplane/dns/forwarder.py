@@ -14,7 +14,7 @@ Invariants: `reply` is called exactly once per `forward`, unless `close` is call
 `EXCHANGES_MAX` queries of all sandboxes are in flight. A new one evicts the oldest of the sandbox
 that has the most.
 
-Source: glibc's resolv/res_send.c; decision 0084.
+Source: glibc's resolv/res_send.c; `docs/design/sidecars.md`.
 """
 
 import asyncio

@@ -4,5 +4,5 @@ The nodes elect an address's holder with ARP or Neighbor Discovery probes on tha
 need neither managers nor gossip. The holder assigns the address to its interface with a short
 lifetime, and keeps renewing it.
 
-Source: `docs/decisions/0037-the-link-elects-the-holder.md`.
+Source: `docs/design/data-plane.md`.
 """

@@ -11,7 +11,7 @@ Invariants:
   that does not take part in the election, and sends no announcements while that machine responds.
 - Whatever arrives, the state is bounded, and a step sends at most one probe and one announcement.
 
-Source: `docs/decisions/0037-the-link-elects-the-holder.md`.
+Source: `docs/design/data-plane.md`.
 """
 
 import math

@@ -6,7 +6,7 @@ with every version from `program.VERSION_MIN` on.
 
 Every request evaluates every rule of the frontend, so those of unused features are omitted.
 
-`docs/design/http-routing.md` explains the rules. Source: HAProxy's configuration manual.
+`docs/design/https.md` explains the rules. Source: HAProxy's configuration manual.
 """
 
 from collections import defaultdict

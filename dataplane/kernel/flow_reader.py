@@ -2,7 +2,7 @@
 
 A task with CAP_NET_ADMIN can forge the sets in its sandbox, so every value is checked or clamped.
 
-Source: decision 0070.
+Source: `docs/design/data-plane.md`.
 """
 
 import re

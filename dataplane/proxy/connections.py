@@ -442,7 +442,7 @@ class Connections:
 def deadline(client: Connection) -> float:
     """Return when a connection expires unless it makes progress, in monotonic seconds.
 
-    The limits are listed in `docs/reference/proxy.md`. They are checked by a periodic sweep, so
+    The limits are listed in `docs/reference/https.md`. They are checked by a periodic sweep, so
     relaying data costs no timer operation. A long poll has the limit of an idle connection.
     """
     replica = client.peer or client

@@ -10,7 +10,7 @@ Everything before it comes from the visitor, and is never read. With 10.0.5.0/24
 
 `dataplane.haproxy.visitors` applies the same rule to HTTP/2.
 
-Source: RFC 9110 (5.3), and the manuals of the front ends in `docs/guides/front-ends.md`.
+Source: RFC 9110 (5.3), and the manuals of the front ends in `docs/guides/https.md`.
 """
 
 import re

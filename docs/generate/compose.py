@@ -43,7 +43,7 @@ hivewire's own settings are [labels](labels.md) under `deploy.labels`.
 _COMPARISON = """
 ## Owners and modes of files
 
-These rules apply to [shipped files](../guides/compose.md#shipped-files), and to secrets and configs
+These rules apply to [shipped files](containers.md#shipped-files), and to secrets and configs
 with `file`. A change of the result causes a rolling update.
 
 - A file that others can read on the client belongs to root. It has the mode 0555 if it is
@@ -54,7 +54,7 @@ with `file`. A change of the result causes a rolling update.
   them for a file.
 - A secret whose file is missing keeps the owner and mode that it has in the deployed service.
 - Shipped directories belong to root, and have the mode 0755.
-- In a [writable directory](../guides/compose.md#writable-directories), the directories and the
+- In a [writable directory](containers.md#writable-directories), the directories and the
   public files belong to the task's user instead, who may write to them.
 - A service that was deployed without these rules, as by Docker's client, keeps its public files,
   with a note. To apply them, add `com.docker.stack.file-modes: 'true'` to its `deploy.labels`.
@@ -88,8 +88,8 @@ with the images that run.
   does not share its volumes.
 - One service's policy applies to all that name its tag, and to its `pre_start` steps. But `always`
   on a service without data does not upgrade a server with data.
-- A [migration](../guides/migrations.md) is a one-off task that others wait for, or that a service
-  with the same tag depends on.
+- A [migration](../guides/releases.md#migrate-before-an-update) is a one-off task that others wait
+  for, or that a service with the same tag depends on.
 - The table also applies after `stack rm`, as long as the service's volumes are bound and their
   bindings record an image.
 - A bound service that was deployed without a digest counts as if its tag had moved. Until it gets a
@@ -173,7 +173,7 @@ _NOTES: Mapping[str, str] = {
         "false`, `concurrency: queue` and a second schedule are rejected. See "
         "[Run scheduled jobs](../guides/jobs.md)."
     ),
-    "services.*.build": "See [Build images](../guides/build.md).",
+    "services.*.build": "See [Build images](../guides/images.md#build-images-when-you-deploy).",
     "services.*.build.additional_contexts": "Directories and URLs, but not `service:NAME`.",
     "services.*.build.cache_from": _ONE_CACHE,
     "services.*.build.cache_to": _ONE_CACHE,
@@ -192,14 +192,14 @@ _NOTES: Mapping[str, str] = {
     "services.*.platform": "`linux/amd64` or `linux/arm64`. It becomes a placement constraint.",
     "networks.*.enable_ipv4": "IPv4 is always enabled, so `false` is rejected.",
     "services.*.cpus": "`deploy.resources` takes precedence.",
-    "services.*.depends_on": "See [Run migrations](../guides/migrations.md).",
+    "services.*.depends_on": "See [migrations](../guides/releases.md#migrate-before-an-update).",
     "services.*.pre_start": "Each step runs as a job, before the service is created or updated.",
     "services.*.pre_start.per_replica": "`false`.",
     "services.*.group_add": _IMAGES_ONLY,
     "services.*.image": "Required without `build`. `host` runs a program of the host.",
     "services.*.links": "The alias in `SERVICE:ALIAS` resolves for all services of the network.",
     "services.*.logging.driver": "`json-file`, `local`, `journald`, `syslog` or `none`.",
-    "services.*.logging.options": "See [Logs](../guides/logs.md#options).",
+    "services.*.logging.options": "See [Logs](../guides/monitoring.md#ship-logs).",
     "services.*.mem_limit": "`deploy.resources` takes precedence.",
     "services.*.mem_reservation": "`deploy.resources` takes precedence.",
     "services.*.network_mode": (

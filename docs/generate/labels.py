@@ -31,7 +31,7 @@ The prefix `hivewire.` is reserved. An unknown service or network label with thi
 rejected, and the error suggests the closest name.
 [Durations](configuration.md#durations-and-sizes) are at most 24 hours, unless stated otherwise.
 
-The guides to [HTTPS](../guides/https.md), [HTTP routing](../guides/http-routing.md),
+The guides to [HTTPS](../guides/https.md), [HTTP routing](../guides/https.md#route-by-path),
 [volumes](../guides/volumes.md) and [availability](../guides/availability.md) show the labels in
 use.
 """

@@ -1,4 +1,4 @@
-"""Finds the ports that a node keeps its tasks away from (pure). See decision 0076."""
+"""Finds the ports that a node keeps its tasks away from (pure). See `docs/design/data-plane.md`."""
 
 from collections.abc import Container, Iterable
 from ipaddress import ip_address

@@ -9,7 +9,7 @@
 Other names keep their answers. A new member that uses one to join its peers might otherwise form a
 cluster of its own.
 
-Source: `docs/decisions/0110-bound-replicas-keep-their-names.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections import defaultdict

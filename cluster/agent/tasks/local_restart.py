@@ -2,8 +2,8 @@
 
 When a task's process exits, the agent first reports only that the task has stopped serving. If the
 managers commit that report in time, they are evidently available. The agent then reports the exit,
-and they replace the task. Otherwise the agent restarts the process itself. The decision record on
-restarting in place gives the reasons.
+and they replace the task. Otherwise the agent restarts the process itself.
+See `docs/design/runtime.md`.
 
 Invariants: once a task's exit may have been reported, it is never restarted (`Runtime.retire`), so
 the managers can rely on a reported stop. Neither is a task that is known to require at most one
@@ -110,7 +110,7 @@ def is_replaced_when_unhealthy(
     A replica with its own data keeps running, because a new task would have to repeat a recovery
     that the stop has cut short. So does a task that its restart policy would leave stopped.
 
-    Source: `docs/decisions/0111-health-checks-stop-only-replaceable-tasks.md`.
+    Source: `docs/design/runtime.md`.
 
     Args:
         task: The unhealthy task.

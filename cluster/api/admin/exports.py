@@ -1,7 +1,7 @@
 """The routes of `stack export` and `volume export`, which any manager serves.
 
 An export changes nothing and takes no lock. Its state on the nodes belongs to open requests, so it
-ends with the manager or the client. See `docs/design/stack-exports.md`.
+ends with the manager or the client. See `docs/design/volumes.md`.
 """
 
 import asyncio

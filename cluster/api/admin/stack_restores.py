@@ -3,7 +3,7 @@
 The request with the archive ends with the commit. The leader performs the other steps.
 
 Invariant: until the commit, only staging directories and untagged images have been written.
-Source: `docs/design/restores.md`.
+Source: `docs/design/volumes.md`.
 """
 
 import asyncio

@@ -7,7 +7,7 @@ disconnects. It also keeps renewing a lease in the cluster state. If this manage
 expires, which aborts the move too.
 
 In this module, the "users" of a volume are the tasks that mount it. See
-`docs/design/volume-exports.md`.
+`docs/design/volumes.md`.
 
 Invariants: the source volume is never modified. The cluster records the target as the volume's new
 node only after all copies are verified and flushed to the target's disk.

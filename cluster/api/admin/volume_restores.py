@@ -1,7 +1,7 @@
 """The `/hivewire/volume-restores` routes, with which a manager fills a volume from an export.
 
 A restore is a volume move whose data comes from the client. See
-`docs/design/volume-exports.md`.
+`docs/design/volumes.md`.
 
 Invariants: nothing changes until the whole archive is verified and on the target's disk. From then
 until the rebinding, the target's copy is marked as stale, so that no replica starts with it.

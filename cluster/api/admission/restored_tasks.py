@@ -1,7 +1,7 @@
 """Keeps the first deployment after a restore from repeating one-off tasks (pure).
 
 A seed that had completed before the export could overwrite the restored data.
-Source: `docs/design/restores.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from cluster.formats.images.reference import is_same_tag

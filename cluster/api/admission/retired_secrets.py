@@ -23,7 +23,7 @@ A stack file with a retired value is refused too, even under a new name. For tha
 version of a secret keeps the digests of all values that it succeeds. They stay on the managers,
 because a reader could test guesses of a password with them.
 
-Source: decision 0099.
+Source: `docs/design/deployments.md`.
 """
 
 import hashlib

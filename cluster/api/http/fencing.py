@@ -1,8 +1,8 @@
 """Rejects the changes of a client that has lost its certificate or the lock of its stack.
 
 Each transaction of a request that names a lock also rewrites the lock's config. Raft therefore
-rejects it once that config is deleted, however long the request was delayed. See decision 0077.
-A user's transactions depend on the certificate in the same way. See decision 0094.
+rejects it once that config is deleted, however long the request was delayed. A user's transactions
+depend on the certificate in the same way. See `docs/design/control-plane.md`.
 """
 
 from dataclasses import replace

@@ -4,7 +4,7 @@ Invariants:
 - A grant rests on a registry's response to a manager, and never on a worker's report.
 - No service can change to another service's private image without a grant of its own.
 
-Source: `docs/decisions/0085-private-images-outlive-their-login.md`.
+Source: `docs/design/images.md`.
 """
 
 from collections.abc import Iterator

@@ -2,7 +2,7 @@
 
 A dry run of one request cannot see the objects that earlier requests will create. A trial applies
 all of them to a copy of the cluster state, with the checks of their own routes, and then runs the
-scheduler. See `docs/decisions/0064-predicted-deployments.md`.
+scheduler. See `docs/design/deployments.md`.
 
 Invariant: nothing is proposed to the cluster.
 """

@@ -9,7 +9,7 @@ Invariants:
 - A `uid`, `gid` or `mode` in the Compose file takes precedence.
 - A target that an earlier client deployed keeps its owner and mode until the file asks for more.
 
-Source: `docs/decisions/0112-deployed-services-keep-their-defaults.md`.
+Source: `docs/design/deployments.md`.
 """
 
 import stat

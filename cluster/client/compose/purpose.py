@@ -1,6 +1,6 @@
 """Records in a service's spec whether its Compose file declares a one-off task (pure).
 
-Source: decision 0097.
+Source: `docs/design/deployments.md`.
 """
 
 from typing import cast

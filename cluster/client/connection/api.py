@@ -3,7 +3,7 @@
 It uses the standard library's `http.client`, because importing aiohttp would take longer than most
 CLI commands take to run.
 
-Invariant: only a GET request is ever sent twice. Source: decision 0087.
+Invariant: only a GET request is ever sent twice. Source: `docs/design/on-disk-layout.md`.
 """
 
 import copy

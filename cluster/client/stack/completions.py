@@ -3,7 +3,7 @@
 Invariant: a service that may be such a task becomes a server only if its file says
 `restart: always`.
 
-Source: decisions 0075 and 0097.
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Mapping

@@ -4,7 +4,7 @@ A service has either Compose's defaults or Swarm's. They decide whether it is re
 status 0, how long it may take to start, and whether its image's `VOLUME` paths are kept. A first
 placement constraint must not change all that, and neither must a new release of the client.
 
-Source: `docs/decisions/0112-deployed-services-keep-their-defaults.md`.
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Mapping

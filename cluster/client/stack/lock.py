@@ -9,7 +9,7 @@ record that index, so that a command that was slower can see that it has been ov
 Invariant: each request of the holder names the lock, and the manager commits it only if that config
 still exists (`cluster.api.http.fencing`).
 
-Source: decisions 0077 and 0099.
+Source: `docs/design/deployments.md`.
 """
 
 import hashlib

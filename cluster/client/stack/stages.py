@@ -3,7 +3,7 @@
 A step waits for its service's `depends_on`. It also waits for all *awaited jobs*, such as
 migrations, unless they may need it. A failed job therefore leaves the rest of the stack unchanged.
 
-Source: decision 0062.
+Source: `docs/design/deployments.md`.
 """
 
 import time

@@ -3,7 +3,7 @@
 A laptop's configuration names the public key, so the key must last as long as the guest. The
 leader generates one secret when the first tunnel is attached, and all keys are derived from it.
 
-Source: decision 0034.
+Source: `docs/design/data-plane.md`.
 """
 
 import hmac

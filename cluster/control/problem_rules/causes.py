@@ -9,7 +9,7 @@ Invariants:
 - A problem is a consequence only if each of its `origins` has a cause.
 - The causes have no cycles.
 
-Source: `docs/design/problems.md`.
+Source: `docs/design/control-plane.md`.
 """
 
 from collections.abc import Iterator, Sequence

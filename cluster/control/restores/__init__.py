@@ -1,1 +1,1 @@
-"""Plans a `stack restore`, and decides its steps (pure). See `docs/design/restores.md`."""
+"""Plans a `stack restore`, and decides its steps (pure). See `docs/design/volumes.md`."""

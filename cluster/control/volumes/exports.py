@@ -2,7 +2,7 @@
 
 Invariant: each place to which a service of the stack writes is in the plan, or the user has
 excluded it. Only tmpfs, sockets, devices and the files of a single task do not count.
-Source: `docs/design/stack-exports.md`.
+Source: `docs/design/volumes.md`.
 """
 
 import glob

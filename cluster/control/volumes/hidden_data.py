@@ -8,7 +8,7 @@ Invariant: a replica keeps each bound volume at its path, until the operator has
 or has restored another one to take its place, and nothing has written to the original since. A
 request can also give the data up, with a tmpfs or `hivewire.node-bound=false` (`given_up`).
 
-Source: `docs/decisions/0100-managers-keep-bound-volumes-mounted.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections.abc import Collection

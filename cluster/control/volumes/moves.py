@@ -1,6 +1,6 @@
 """Plans volume moves, stops the tasks that use the volumes, and aborts abandoned moves (pure).
 
-`cluster.api.admin.volume_moves` copies the data. See `docs/design/volume-exports.md`.
+`cluster.api.admin.volume_moves` copies the data. See `docs/design/volumes.md`.
 """
 
 from collections import defaultdict

@@ -9,7 +9,7 @@ Invariants:
 - A task that has not started is replaced if it lacks data of its replica, because it was placed
   before that data was known.
 
-Source: `docs/design/control-plane.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections.abc import Iterable, Iterator

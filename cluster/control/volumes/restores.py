@@ -1,6 +1,6 @@
 """Decides whether a volume may be restored from an export, and which copy it replaces (pure).
 
-See `docs/design/volume-exports.md`.
+See `docs/design/volumes.md`.
 """
 
 from dataclasses import replace

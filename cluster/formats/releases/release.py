@@ -5,7 +5,7 @@ Invariants:
     It never changes the spec of a migration, because that would run it again.
     It creates and removes no service.
 
-Source: decision 0066.
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -3,7 +3,7 @@
 The record is a label of the release, and not a part of the services' specs, so that a change of
 `depends_on` updates no service. Unlike a release's data, a label can change without a new release.
 
-Source: `docs/design/removal.md`.
+Source: `docs/design/deployments.md`.
 """
 
 import json

@@ -13,7 +13,7 @@ A failed export ends with the member `export-failed`, which has the cause, and a
 
 Invariants: `StackDecoder.finish` succeeds only if the whole file is intact. The frames depend only
 on the bytes of a pass, so an unchanged file has the same bytes in every export.
-Source: pax(1); `docs/design/stack-exports.md`.
+Source: pax(1); `docs/design/volumes.md`.
 """
 
 import hashlib

@@ -20,7 +20,7 @@ file, so that `tar x` fails.
 
 Invariant: a reader's iterator ends without an error only if the whole archive is intact.
 Source: pax(1); "Storing Sparse Files" (format 1.0) and `SCHILY.xattr` in GNU tar's manual;
-`docs/design/volume-exports.md`.
+`docs/design/volumes.md`.
 """
 
 import hashlib

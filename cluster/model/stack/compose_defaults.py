@@ -2,7 +2,7 @@
 
 The mark is a service label, because adding one replaces no task, and older nodes ignore it.
 
-Source: `docs/decisions/0075-compose-services-complete.md`.
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
 """The rules for an image's `VOLUME` paths on which clients and nodes agree (pure).
 
-Source: `docs/design/control-plane.md`.
+Source: `docs/design/volumes.md`.
 """
 
 import re

@@ -9,7 +9,7 @@ Invariants:
   new task as a side effect, such as of a rollback. `UNKNOWN` therefore hides no outage, and repeats
   no seed.
 
-Source: `docs/decisions/0097-one-off-tasks-are-declared.md`.
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Mapping

@@ -2,7 +2,7 @@
 
 Listen and data-path addresses must belong to this host. The advertised address may be a NAT address
 that forwards to it. All of a node's addresses have the family of the advertised one. IPv6 needs
-encrypted networks and root, and does not support NAT (see decision 0039).
+encrypted networks and root, and does not support NAT (see `docs/design/data-plane.md`).
 
 Source: moby daemon/cluster/listen_addr.go, including several error messages.
 """

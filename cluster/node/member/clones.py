@@ -9,7 +9,7 @@ Invariants: until `CloneGuard.admit` returns, the member sends nothing but chall
 which another one has responded stays refused until an operator accepts it, and is never accepted
 while the other one responds.
 
-Source: `docs/decisions/0060-clones-are-challenged.md`.
+Source: `docs/design/node-lifecycle.md`.
 """
 
 import asyncio

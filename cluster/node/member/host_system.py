@@ -3,7 +3,7 @@
 It covers whatever the standard library does not: netlink, nftables, cgroups, /proc and other
 processes. `cluster.node.linux_host` implements it for the daemon, and the simulator for its hosts.
 
-Source: `docs/decisions/0078-whole-daemons-are-simulated.md`.
+Source: `docs/development/simulator.md`.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

@@ -7,7 +7,7 @@ The node announces the shutdown to the managers and then stops its tasks. Invari
 - The shutdown state is kept only in memory, so a restarted daemon registers as a normal node again.
   It outlasts a restart of the member within the daemon.
 
-Source: `docs/decisions/0031-shutdown-is-announced.md`.
+Source: `docs/design/node-lifecycle.md`.
 """
 
 import asyncio

@@ -65,7 +65,7 @@ def before_imports() -> None:
 def aiohttp_environment() -> Generator[None]:
     """Make an import of aiohttp skip its C parsers and the system's CA bundle.
 
-    Unauthenticated clients reach the parsers, so those must be memory-safe (decision 0076).
+    Unauthenticated clients reach the parsers, so those must be memory-safe.
 
     aiohttp parses the bundle at import time for its default TLS contexts, which delays startup and
     uses 2 MB. The daemon never uses those contexts: it trusts only the cluster CA, and the ACME

@@ -6,7 +6,7 @@ root. Otherwise it is a fault, and affects only the feature that uses its path.
 A disk is late if nothing is mounted at a mount point that /etc/fstab declares, or at which the path
 was found before.
 
-Source: `docs/decisions/0102-paths-and-image-eviction.md`.
+Source: `docs/reference/volumes.md`.
 """
 
 import asyncio

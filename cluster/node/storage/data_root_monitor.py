@@ -3,7 +3,7 @@
 The daemon cannot work without its data root, and its event loop may be waiting for that disk. The
 probes and the report therefore come from threads.
 
-Source: `docs/decisions/0102-paths-and-image-eviction.md`.
+Source: `docs/reference/volumes.md`.
 """
 
 import logging

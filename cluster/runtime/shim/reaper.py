@@ -16,7 +16,7 @@ Invariants:
 - The reaper has the privileges and limits of the command, and no descriptor besides the socket.
 
 Source: PR_SET_CHILD_SUBREAPER(2const), unix(7),
-`docs/decisions/0098-exec-commands-have-a-reaper.md`.
+`docs/design/runtime.md`.
 """
 
 import contextlib

@@ -4,7 +4,8 @@ The exception is a chain of its own, to which the last rule of FORWARD jumps. It
 the policy, and no rule of Docker or of the operator. It accepts nothing from or to Docker's
 bridges. Like the node's other rules, it outlasts the daemon.
 
-Source: Docker's "Packet filtering and firewalls"; iptables-extensions(8); decision 0081.
+Source: Docker's "Packet filtering and firewalls"; iptables-extensions(8);
+`docs/design/data-plane.md`.
 """
 
 import contextlib

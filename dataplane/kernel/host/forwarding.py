@@ -8,7 +8,7 @@ enforces the per-interface settings that the host had before, which are saved in
 
 All functions act on the network namespace of the calling thread. For IPv6, see `forwarding6`.
 
-Source: linux/Documentation/networking/ip-sysctl.rst; decision 0022.
+Source: linux/Documentation/networking/ip-sysctl.rst; `docs/design/data-plane.md`.
 """
 
 import contextlib

@@ -11,7 +11,8 @@ drops transit traffic. A switch that was already on is never written.
 
 All functions act on the network namespace of the calling thread.
 
-Source: linux/Documentation/networking/ip-sysctl.rst; net/ipv6/addrconf.c; decision 0032.
+Source: linux/Documentation/networking/ip-sysctl.rst; net/ipv6/addrconf.c;
+`docs/design/data-plane.md`.
 """
 
 import contextlib

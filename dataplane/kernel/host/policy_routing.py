@@ -10,7 +10,7 @@ tasks and to entry nodes. Rules just ahead of the host's first one exempt that t
 Invariants: the host's rules are never changed, and a host without any gets no further ones. All
 functions act on the network namespace of the calling thread.
 
-Source: decision 0083.
+Source: `docs/design/data-plane.md`.
 """
 
 import contextlib

@@ -14,7 +14,7 @@ A grant (`dataplane.dns.egress`) is a UDP datagram to the allowed port. Its payl
 Invariant: no verdict that denies a packet shares a rule with a set update, which fails and ends the
 rule if the set is full.
 
-Source: nft(8); decision 0071.
+Source: nft(8); `docs/design/data-plane.md`.
 """
 
 from collections.abc import Iterator

@@ -5,7 +5,7 @@ never changes, because replacing it would empty the sets. It decides nothing abo
 
 Invariant: no rule that updates a set has a verdict. A full set would end the rule before it.
 
-Source: nft(8); decision 0070.
+Source: nft(8); `docs/design/data-plane.md`.
 """
 
 from collections.abc import Iterable

@@ -17,7 +17,7 @@ forged packet can belong to a connection that conntrack already knows.
 In prerouting, only egress policies and IPv6 need chains that see every packet. They are added when
 the node first has either.
 
-Source: nft(8); docs/design/packet-cost.md.
+Source: nft(8); docs/design/data-plane.md.
 """
 
 import logging

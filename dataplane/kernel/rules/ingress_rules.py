@@ -38,7 +38,7 @@ SYN be load-balanced again, instead of staying bound to an unresponsive backend.
 
 Every packet passes each base chain of its hooks, except for NAT chains. Such chains are therefore
 few, and their rules start with a cheap match that most packets fail. Interface names and sets are
-the expensive ones (docs/design/packet-cost.md).
+the expensive ones (docs/design/data-plane.md).
 
 In a cluster with a dual-stack network, the same code also renders an `ip6` table (see `family`).
 

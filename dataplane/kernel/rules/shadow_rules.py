@@ -13,7 +13,7 @@ that had a port before the node needed it.
 
 The table has the family `inet`, because the node serves IPv6 clients even without an `ip6` table.
 
-Source: nft(8); CVE-2021-3773; decision 0096.
+Source: nft(8); CVE-2021-3773; `docs/design/data-plane.md`.
 """
 
 from collections.abc import Iterator, Mapping

@@ -7,7 +7,7 @@ Source ports are thus translated into `SNAT_PORTS`, except for `IngressRules.por
 within that range is kept, which NAT traversal relies on, unless the node needs it.
 `shadow_rules` checks the result, because a random port can be a needed one.
 
-Source: nft(8); CVE-2021-3773; decision 0076.
+Source: nft(8); CVE-2021-3773; `docs/design/data-plane.md`.
 """
 
 from collections.abc import Iterable

@@ -6,7 +6,7 @@ system monitor, filters, hooks, or a fetch of missing objects.
 Invariant: in the project's repository, Git only reads references and settings. The files are
 compared in an empty repository that borrows the project's index and objects.
 
-Source: decision 0120.
+Source: `docs/design/deployments.md`.
 """
 
 import os

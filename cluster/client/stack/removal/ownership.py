@@ -9,7 +9,7 @@ Invariants:
 - Nor does the label alone, which releases up to 0.6 have also left on copies and shared volumes.
 - All copies of a volume are kept if one of them is not the stack's, or has another user.
 
-Source: `docs/design/removal.md`.
+Source: `docs/design/volumes.md`.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -5,7 +5,7 @@ Invariants:
 - Nothing changes before the user has agreed to the list of volumes, and no other volume is deleted.
 - Each step finds its objects in the cluster, so a removal that was interrupted can be repeated.
 
-Source: `docs/design/removal.md`.
+Source: `docs/design/deployments.md`.
 """
 
 import time

@@ -2,7 +2,7 @@
 
 The scheduler places a service with the volumes that are already bound. It cannot know the services
 that are created later, so the client adds their requirements to the earlier ones. See
-`docs/decisions/0064-predicted-deployments.md`.
+`docs/design/deployments.md`.
 """
 
 from collections.abc import Mapping, Sequence
