@@ -26,7 +26,7 @@ def test_layers_of_an_image() -> None:
         return json.dumps({"schemaVersion": 2, "config": blob, "layers": [blob] * count}).encode()
 
     assert len(read_manifest_untrusted(manifest(LAYERS_MAX)).layers) == LAYERS_MAX
-    with memory_cap(), pytest.raises(ImageError, match="1 to 127 layers"):
+    with memory_cap(), pytest.raises(ImageError, match="at most 127 layers"):
         read_manifest_untrusted(manifest(10 * LAYERS_MAX))
 
 
