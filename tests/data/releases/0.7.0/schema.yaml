@@ -1271,6 +1271,7 @@ cluster.model.node.Role:
 cluster.model.protocol_level:
   LEVEL: ['4', true, null]
 cluster.model.restore.Restore:
+  completed: [dict(str str), true, 0]
   copies: [vartuple(RestoredCopy), false, 0]
   error: [str, true, 0]
   id: [str, false, 0]
@@ -1393,6 +1394,7 @@ cluster.model.service.Service:
   runs: [JobRuns, true, 0]
   spec: [ServiceSpec, false, 0]
   spec_version: [int, true, 0]
+  starts_completed: [bool, true, 4]
   update_status: [UpdateStatus | none, true, 0]
 cluster.model.service.ServiceMode:
   GLOBAL: ['''global''', false, null]
