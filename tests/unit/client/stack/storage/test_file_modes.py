@@ -17,7 +17,7 @@ services:
     command: serve
     volumes: ["./key:/key:ro", "./ssh:/ssh:ro"]
     secrets: [{source: key, target: secret, VERSION}]
-    configs: [key]
+    configs: [{source: key, target: config}]
 secrets: {key: {file: ./key}}
 configs: {key: {file: ./key}}
 """
@@ -50,7 +50,7 @@ async def test_chmod_reaches_every_kind_of_file(
     await deploy(shell, STACK, "", "--detach")
     write_keys(mode)
     await deploy(shell, STACK, "", "--detach")
-    assert modes(shell) == dict.fromkeys(["secret", "key", "/key", "/ssh/id"], seen)
+    assert modes(shell) == dict.fromkeys(["secret", "config", "/key", "/ssh/id"], seen)
     again = await deploy(shell, STACK, "", "--detach")
     assert not re.search("^([+~]|note)", again, re.MULTILINE)
 
