@@ -9,7 +9,7 @@ from cluster.formats.images import archive, tar_file
 from cluster.formats.volumes import export_stream, stack_archive
 from cluster.images import inventory, registry
 from cluster.images.distribution import responses
-from cluster.images.peers import keeper, manifests
+from cluster.images.peers import fetch, keeper, manifests
 from cluster.linux import free_space
 from cluster.model import local_image
 from cluster.node.manager import backup_schedule, image_copies
@@ -85,6 +85,11 @@ SECTIONS: Sections = {
         ),
         ("Search for a manifest on other nodes", duration(manifests.SEARCH_TIMEOUT_S)),
         (
+            "Slowest transfer of an image from another node",
+            f"{size(fetch.PACES[-1].size_bytes)} in {duration(fetch.PACES[-1].window_s)}",
+            "Faster nodes are tried first.",
+        ),
+        (
             "Time for which an unused image is kept",
             duration(inventory.KEEP_S),
             (
@@ -104,9 +109,9 @@ SECTIONS: Sections = {
         ),
         ("Interval at which copies are verified", duration(keeper.VERIFY_S)),
         ("Reserved names of removed local images", local_image.RESERVED_TAGS_MAX),
-        ("Manifests and indexes in an archive", archive.DOCUMENTS_MAX),
+        ("Manifests and indexes in an image archive", archive.DOCUMENTS_MAX),
         (
-            "Decompressed size of an archive",
+            "Decompressed size of an image archive",
             f"{tar_file.EXPANSION_MAX} times its size, and {size(tar_file.EXPANSION_FREE_BYTES)}",
             f"Sparse files may add {size(tar_file.EXPANSION_FREE_BYTES)}.",
         ),
