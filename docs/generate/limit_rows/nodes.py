@@ -12,7 +12,8 @@ from cluster.client.provision import host
 from cluster.consensus import node as raft
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.storage import reserve
-from cluster.dispatch import channel, connections
+from cluster.control import liveness
+from cluster.dispatch import channel, connections, messages
 from cluster.dispatch.sessions import reporter, server
 from cluster.local import bootstrap
 from cluster.model import cluster, node
@@ -64,8 +65,10 @@ SECTIONS: Sections = {
             "Longest extension of that under overload",
             duration(server.ALLOWANCE_S_MAX),
             (
-                f"It is about {overload.DELAYS_PER_EXCHANGE} times the longest stall of the last "
-                f"{duration(overload.MEMORY_S)}."
+                f"It is {overload.DELAYS_PER_EXCHANGE} times the time by which the longest stall "
+                f"of the last {duration(overload.MEMORY_S)} exceeded "
+                f"{duration(overload.HARMLESS_DELAY_S)}. A worker's own stalls add at most "
+                f"{duration(messages.NODE_ALLOWANCE_S_MAX)}."
             ),
         ),
         ("Time until a session with a dead host ends", duration(channel.USER_TIMEOUT_MS / 1000)),
@@ -74,6 +77,8 @@ SECTIONS: Sections = {
             duration(server.CHALLENGE_S),
             f"A refused copy asks again every {duration(clones.ASK_INTERVAL_S)}.",
         ),
+        ("Wait of a changed host that boots without a quorum", duration(clones.SILENCE_S)),
+        ("Time until a worker that never connected is removed", duration(liveness.UNCONNECTED_S)),
         ("Interval of gossip probes", duration(_GOSSIP.probe_interval_s)),
         (
             "Suspicion before gossip declares a node dead",
@@ -101,9 +106,9 @@ SECTIONS: Sections = {
         ),
         ("Time in which a booted node takes only its share", duration(shutdown.JUST_REBOOTED_S)),
         (
-            "Renewal of an expired node certificate",
+            "Time in which an expired node certificate can be renewed",
             duration(cluster.RENEWAL_GRACE_S),
-            "This is the default.",
+            "`--cert-renewal-grace` changes it.",
         ),
     ],
     "Resource pressure": [
@@ -145,6 +150,11 @@ SECTIONS: Sections = {
                 f"All layers must account for {eviction.BLAME_SHARE_MIN:.0%} of the space consumed "
                 f"in the last {duration(eviction.HISTORY_SAMPLES_MAX * eviction.CHECK_INTERVAL_S)}."
             ),
+        ),
+        (
+            "Use of the conntrack table at which entries are evicted",
+            f"{conntrack_shares.FULL_RATIO:.0%}",
+            f"Down to {conntrack_shares.RELIEVED_RATIO:.0%}.",
         ),
         (
             "Conntrack entries that a source address always keeps",
