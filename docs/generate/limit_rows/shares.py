@@ -2,12 +2,13 @@
 
 from cluster.agent.tasks import files
 from cluster.aio import request_shares
-from cluster.control import reaper
+from cluster.control import liveness, reaper
 from cluster.dispatch import admission
 from cluster.dispatch.sessions import write_budget
 from cluster.formats.images import layout, manifest, tar_file
 from cluster.images import store, unpack
 from cluster.model import secret_config
+from cluster.node.metrics import agent, manager
 from cluster.runtime.shim import log_format, log_forwarder, users
 from dataplane.dns import forwarder, listener
 from dataplane.haproxy import config
@@ -40,6 +41,11 @@ SECTIONS: Sections = {
             f"Then one in {duration(1 / admission.JOINS_PER_ADDRESS_S)}.",
         ),
         (
+            "Time for a new worker to open its first session",
+            duration(liveness.UNCONNECTED_S),
+            "It is then deleted, and may join again.",
+        ),
+        (
             "Raft writes that a node causes",
             f"{size(write_budget.BYTES_PER_S)}/s",
             f"After a burst of {size(write_budget.BURST_BYTES)}, further ones wait.",
@@ -47,6 +53,7 @@ SECTIONS: Sections = {
     ],
     "Untrusted images": [
         ("Size of a manifest, index or configuration", size(manifest.MANIFEST_BYTES_MAX)),
+        ("JSON values in one of them", manifest.VALUES_MAX),
         ("Labels, variables or arguments of an image", manifest.ITEMS_MAX),
         ("Size of an image's labels", size(manifest.LABELS_BYTES_MAX)),
         ("Size of an image's variables and commands", size(manifest.PROCESS_BYTES_MAX)),
@@ -84,5 +91,9 @@ SECTIONS: Sections = {
         ),
         ("Size of the secrets and configs of a task", size(files.TASK_FILES_BYTES_MAX)),
         ("Retired values that a secret remembers", secret_config.RETIRED_VALUES_MAX),
+    ],
+    "Metrics": [
+        ("WireGuard peers with their own series on a node", agent.NODES_MAX),
+        ("Networks with their own series on a manager", manager.NETWORKS_MAX),
     ],
 }
