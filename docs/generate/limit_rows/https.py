@@ -2,6 +2,7 @@
 
 from cluster.acme import dns_hook
 from cluster.control.certificates import acme_certificates as acme
+from cluster.node.member import server_errors
 from cluster.state import peers
 from dataplane.haproxy import config, controller, records
 from dataplane.haproxy.launcher import process as launcher
@@ -27,6 +28,11 @@ SECTIONS: Sections = {
     "HTTPS proxy": [
         ("ClientHello, or a request on port 80", duration(acceptor.HELLO_S_MAX)),
         ("TLS handshake", duration(acceptor.HANDSHAKE_S_MAX)),
+        (
+            "Concurrent TLS handshakes of a process",
+            acceptor.HANDSHAKES_MAX,
+            "The client with the most loses one.",
+        ),
         (
             "First request or byte, and an HTTP/2 request head",
             duration(connections.FIRST_REQUEST_S_MAX),
@@ -55,11 +61,20 @@ SECTIONS: Sections = {
             f"Up to {table.TRIES_MAX} replicas are tried.",
         ),
         ("Request head, and trailers", size(http1.HEAD_BYTES_MAX), "Larger ones get status 400."),
+        ("Empty lines before a request", http1.EMPTY_LINES_MAX),
         ("Response head", size(http1_responses.RESPONSE_HEAD_BYTES_MAX)),
         (
             "Requests per second that are balanced within open connections",
             table.TURNS_PER_S,
             f"Per hostname and process, after a burst of {table.TURNS_BURST}.",
+        ),
+        (
+            "Share of 5xx responses on a node that is a problem",
+            f"{server_errors.ERRORS_SHARE_MIN:.0%} in {duration(server_errors.ERRORS_WINDOW_S)}",
+            (
+                f"There must be at least {server_errors.ERRORS_MIN}, spread over "
+                f"{duration(server_errors.ERRORS_SPAN_S_MIN)}."
+            ),
         ),
         ("Lifetime of session ticket keys", duration(tls.TICKET_KEY_S)),
         (
@@ -85,13 +100,23 @@ SECTIONS: Sections = {
     ],
     "HAProxy": [
         ("Header fields of a request", config.HEADERS_MAX),
+        ("Streams of an HTTP/2 connection", 100, "This is HAProxy's default."),
+        (
+            "Retries of an only replica that refuses connections",
+            duration((table.TRIES_MAX - 1) * connector.CONNECT_S_MAX),
+        ),
+        (
+            "HTTP/1.1 replica that sends no data",
+            duration(connections.HTTP_IDLE_S_MAX),
+            "The client gets status 504.",
+        ),
         ("Memory of a process", f"{launcher.MEMORY_RATIO_MAX:.0%} of the host's"),
         ("Threads", controller.THREADS_MAX, "At most half of the CPUs."),
         ("WebSockets and streams after a reload", duration(config.OLD_PROCESS_S_MAX)),
         (
             "Old processes after reloads",
             controller.OLD_PROCESSES_MAX,
-            "An old one with few connections is killed.",
+            "Of the older half, the one with the fewest connections is killed.",
         ),
         (
             "Clients that a service's rate limit tracks",
@@ -102,8 +127,9 @@ SECTIONS: Sections = {
             "Access log lines of a service on a node",
             records.SERVICE_LINES_MAX,
             (
-                f"Of up to {size(records.LINE_BYTES_MAX)}, and {records.LINES_MAX:,} for all "
-                "services. One command shows as many, or as many per second with `--follow`."
+                f"A node keeps {records.LINES_MAX:,} in all, of up to "
+                f"{size(records.LINE_BYTES_MAX)} each. One command shows as many as a service "
+                "keeps, or that many per second with `--follow`."
             ),
         ),
     ],

@@ -7,14 +7,13 @@ from cluster.api.flows import summary
 from cluster.model import templates
 from cluster.node.member import address_hook, floating
 from cluster.state import released_vips
-from dataplane import egress, flows
+from dataplane import egress, flows, port_ranges
 from dataplane.dns import egress as dns_egress
 from dataplane.dns import forwarder, history, zone
 from dataplane.floating import driver as floating_driver
 from dataplane.floating import election
 from dataplane.kernel import driver, repairs
-from dataplane.kernel.rules import egress_rules, flow_rules
-from dataplane.proxy import proxy
+from dataplane.kernel.rules import egress_rules, flow_rules, offload_rules
 from docs.generate.limit_rows import Sections, duration
 
 SECTIONS: Sections = {
@@ -44,7 +43,12 @@ SECTIONS: Sections = {
             "Time until a node serves a port that a host program has freed",
             duration(port_conflicts.FREE_AFTER_S),
         ),
-        ("UDP flows through a node's proxy", proxy.FLOWS_MAX, "A new flow displaces another."),
+        ("Fewest ports of a long range", port_ranges.RANGE_PORTS_MIN),
+        (
+            "Devices in a node's flowtable",
+            offload_rules.DEVICES_MAX,
+            "Further tasks use the regular path.",
+        ),
         (
             "Time until an unnoticed change to a node's network is repaired",
             duration(driver.REREAD_S + failures.REAPPLY_AFTER_S),
