@@ -1,8 +1,9 @@
 """The limits and timers of tasks and deployments."""
 
 from cluster.agent import state_file
-from cluster.agent.tasks import local_restart, ready_watch
+from cluster.agent.tasks import draining, local_restart, ready_watch
 from cluster.api.swarm import rebalance as rebalance_route
+from cluster.client.compose import dependencies
 from cluster.client.stack import lock
 from cluster.client.terminal import progress
 from cluster.control import jobs, liveness, reaper, rebalance, rollout, slot_history
@@ -64,7 +65,12 @@ SECTIONS: Sections = {
             _COMPOSE_START,
         ),
         ("Wait of an update for a bound replica's node", duration(rollout.START_MAX_S)),
-        ("Stop delay behind Traefik", duration(traefik.TRAEFIK_STOP_DELAY_S)),
+        ("Wait for load balancers to remove a stopping task", duration(draining.DRAIN_TIMEOUT_S)),
+        (
+            "Stop delay",
+            duration(labels.DEFAULT_STOP_DELAY_S),
+            f"{duration(traefik.TRAEFIK_STOP_DELAY_S)} behind Traefik.",
+        ),
         ("Drain timeout", duration(labels.ServiceSettings().drain_timeout_s)),
         ("Moves of one `service rebalance`", rebalance.MOVES_MAX),
         (
@@ -95,6 +101,10 @@ SECTIONS: Sections = {
         ("Wait for the lock of a stack", duration(lock.WAIT_MAX_S)),
         ("Wait until the lock of a dead client expires", duration(lock.EXPIRY_S)),
         ("Default restarts of a job without a schedule", service_spec.JOB_RESTARTS_MAX),
+        (
+            "Default restarts of a migration with a restart policy",
+            dependencies.JOB_RESTARTS_DEFAULT,
+        ),
         ("Delay at which `missed_fires: skip` omits a run", duration(jobs.LATE_S)),
         (
             "Due times that a job remembers",
