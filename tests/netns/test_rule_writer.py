@@ -119,7 +119,7 @@ def test_node_table_is_replaced_when_a_node_wide_setting_changes(tables: Tables)
 
 def test_large_node_table_is_split_only_if_none_exists(tables: Tables) -> None:
     """An existing table would otherwise lack some of its ports for a moment."""
-    large = publishing(*range(8000, 8001 + TARGETS_MAX))
+    large = publishing(*range(8000, 8002 + 2 * TARGETS_MAX, 2))  # not one range
     tables.set_rules(None, large)
     assert len(tables.nft.accepted) > 1
     tables.set_rules(None, large)
