@@ -26,7 +26,7 @@ from cluster.aio.task_group import ungrouped
 from cluster.aio.waiting import wait_for_event
 from cluster.api.admin.snapshot_client import CaptureError
 from cluster.api.admin.task_pauses import PausedElsewhereError
-from cluster.formats.volumes.export_stream import PAUSE_S
+from cluster.formats.volumes.pause import PAUSE_S
 from cluster.model.errors import ClusterError
 from cluster.volumes.snapshot import Outcome
 

@@ -44,13 +44,12 @@ from cluster.control.volumes.exports import (
 )
 from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.export_stream import (
-    PAUSE_S,
-    PAUSE_S_MAX,
     Event,
     Receipt,
     Summary,
     encode_event,
 )
+from cluster.formats.volumes.pause import PAUSE_S, PAUSE_S_MAX
 from cluster.formats.volumes.stack_archive import StackManifest
 from cluster.formats.volumes.tar_format import HOSTNAMES_MAX
 from cluster.model.errors import (

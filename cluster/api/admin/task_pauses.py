@@ -24,7 +24,7 @@ from cluster.api.http.request import json_response, read_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
 from cluster.control.volumes.exports import is_system_source
-from cluster.formats.volumes.export_stream import PAUSE_S_MAX
+from cluster.formats.volumes.pause import PAUSE_S_MAX
 from cluster.model.container import MountKind
 from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
 from cluster.model.ids import TaskId

@@ -22,7 +22,8 @@ from cluster.client.terminal.output import echo
 from cluster.client.terminal.output_file import standard_output
 from cluster.client.terminal.transfer import transfer_progress
 from cluster.client.terminal.values import duration_ns
-from cluster.formats.volumes.export_stream import HEADER, PAUSE_S, Event, Receipt, Summary
+from cluster.formats.volumes.export_stream import HEADER, Event, Receipt, Summary
+from cluster.formats.volumes.pause import PAUSE_S
 from cluster.formats.volumes.record import EXTENT_BYTES_MAX
 from cluster.formats.volumes.stack_archive import StackEncoder, StackManifest, Stream
 from cluster.formats.volumes.tar_format import ArchiveReader

@@ -10,8 +10,6 @@ from enum import IntEnum
 
 import msgspec
 
-PAUSE_S, PAUSE_S_MAX = 5.0, 300.0
-"""The default and the largest limit on the pause of an export's writers."""
 HEADER = struct.Struct(">BHI")
 """The `Event`, the number of its image or volume in the manifest, and the size of its payload."""
 

@@ -6,7 +6,7 @@ from cluster.client.stack.images import build, logins
 from cluster.control.restores import steps
 from cluster.control.volumes import moves
 from cluster.formats.images import archive, tar_file
-from cluster.formats.volumes import export_stream, stack_archive
+from cluster.formats.volumes import pause, stack_archive
 from cluster.images import inventory, registry
 from cluster.images.distribution import responses
 from cluster.images.peers import fetch, keeper, manifests
@@ -23,8 +23,8 @@ SECTIONS: Sections = {
         ("Attempt to mount an NFS or CIFS volume", duration(store.MOUNT_TIMEOUT_S)),
         (
             "Pause of an export",
-            duration(export_stream.PAUSE_S),
-            f"`--max-pause` allows up to {duration(export_stream.PAUSE_S_MAX)}.",
+            duration(pause.PAUSE_S),
+            f"`--max-pause` allows up to {duration(pause.PAUSE_S_MAX)}.",
         ),
         (
             "Last changes of a volume in an export or move",

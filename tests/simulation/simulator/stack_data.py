@@ -11,7 +11,7 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from cluster.formats.volumes.export_stream import PAUSE_S
+from cluster.formats.volumes.pause import PAUSE_S
 from cluster.formats.volumes.stack_archive import StackDecoder
 from cluster.formats.volumes.tar_format import ArchiveReader
 from cluster.runtime.base import RunSpec

@@ -12,7 +12,7 @@ from typing import assert_never
 
 from click.testing import Result
 
-from cluster.formats.volumes.export_stream import PAUSE_S
+from cluster.formats.volumes.pause import PAUSE_S
 from cluster.state.snapshot import Snapshot
 from cluster.state.volumes import all_bindings
 from tests.simulation.simulator.machine import Machine
