@@ -35,12 +35,8 @@ COMPOSE_DEPLOY_KEY = re.compile(
 )
 """Keys of a Compose file, which look like names in the `deploy` package."""
 GENERATED_PATHS = ("docs/_build",)
-NOT_PYTHON_NAMES = {
-    "gossip.secret",
-    "cluster.tar.gz",
-    "cluster.model.assignment.ClusterInfo.reports_nat",
-}
-"""File names, and a deleted field whose removal `formats.md` has to explain."""
+NOT_PYTHON_NAMES = {"gossip.secret", "cluster.tar.gz"}
+"""File names that look like dotted Python names."""
 BAD_NAME_EXAMPLES = {"test_disconnect"}
 """Test names that the style guide advises against."""
 LINK = re.compile(r"\]\(\S+\)|https?://\S+")

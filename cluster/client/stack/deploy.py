@@ -14,7 +14,7 @@ Except in a dry run, steps 2 to 9 hold the stack's lock (`lock`). The last reque
 
 Invariant: no service, network, secret or config is changed unless every step has passed the trial.
 
-Source: `docs/design/deployments.md` (stages), 0064 (the trial) and 0108 (this sequence).
+Source: `docs/design/deployments.md`.
 """
 
 from contextlib import nullcontext

@@ -11,7 +11,7 @@
 `Plan.perform` then sends the steps in stages, so that a service waits for its dependencies. A
 service's step is an ordinary request to create or update it (`cluster.api.swarm.services`).
 
-Source: `docs/design/deployments.md` (stages) and 0064 (the trial).
+Source: `docs/design/deployments.md`.
 """
 
 from collections.abc import Mapping

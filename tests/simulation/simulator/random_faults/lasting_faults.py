@@ -28,7 +28,7 @@ from tests.simulation.simulator.world import World
 DEAD_LEADER_S = 5.0
 HUNG_LEADER_S = 15.0
 UNRELIABLE_LEADER_S = 60.0
-"""The times within which writes succeed again. See `docs/reference/scheduling.md`."""
+"""The times within which writes succeed again. See `docs/reference/nodes.md`."""
 REPORT_S = 40.0
 """Time within which each healthy manager shows a problem of the faulty node."""
 UPDATE_S = 240.0
