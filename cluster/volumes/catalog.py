@@ -60,6 +60,8 @@ from cluster.volumes.volume_directories import VolumeDirectories
 ANONYMOUS = "com.docker.volume.anonymous"
 """Docker's label for an anonymous volume."""
 _DAMAGED_FILE = "volumes.json.damaged"
+_REPLACED_FILE = "replaced.json"
+"""The entry of the volume that a staged copy replaces. It is deleted with the staging directory."""
 _NAME_BYTES = 32
 DIRECTORY_MODE = 0o755
 """Mode of a new volume's directory, as in Docker."""
@@ -461,10 +463,14 @@ class Catalog:
         """
         self._load()
         self._check_known(volume.name)
-        if (old := self._volumes.get(volume.name)) and ANONYMOUS not in old.labels:
-            volume = replace(volume, labels=old.labels)
+        replaced = staged.with_name(_REPLACED_FILE)
         if kept_as not in self._volumes:
+            if (old := self._volumes.get(volume.name)) and ANONYMOUS not in old.labels:
+                # The catalog forgets a volume without a directory, also after a crash.
+                write_private(replaced, encode_json(old))
             self.set_aside(volume.name, kept_as, ended)
+        if replaced.exists():
+            volume = replace(volume, labels=read_json(replaced, Volume).labels)
         self._install(staged, volume)
 
     def _install(self, staged: Path, volume: Volume) -> None:

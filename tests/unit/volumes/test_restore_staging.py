@@ -70,6 +70,24 @@ def test_volume_is_replaced_once_after_a_crash(tmp_path, monkeypatch, renames):
     assert found == {"data": "new", "kept": "old"}
 
 
+@pytest.mark.parametrize("renames", [1, 2, 3, 4])
+def test_replaced_volume_passes_on_its_labels_after_a_crash(tmp_path, monkeypatch, renames):
+    def install():
+        catalog = Catalog(tmp_path, lambda: 0)
+        if copy := staging.uninstalled_copy(path, NAME):
+            catalog.swap(copy, Volume("data", 0, {"from": "archive"}), "kept", ())
+
+    first = Catalog(tmp_path, lambda: 0)
+    first.create("data", {"team": "shop"}, {})
+    path = first.directory / "data"
+    stage(path, "_data")
+    crash_after(renames, monkeypatch, install)
+    Catalog(tmp_path, lambda: 0).prepare_directory()  # a restarted daemon rewrites the catalog
+    install()
+    labels = {it.name: it.labels for it in Catalog(tmp_path, lambda: 0).volumes()}
+    assert labels == {"data": {"team": "shop"}, "kept": {}}
+
+
 def test_missing_parents_are_created_only_by_the_installation(tmp_path):
     path = tmp_path / "srv/shop/pg"
     stage(path)
