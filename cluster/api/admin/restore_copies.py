@@ -5,9 +5,11 @@ See `cluster.volumes.restore_staging` for the files.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+import errno
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from itertools import product
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -22,15 +24,17 @@ from cluster.api.http.request import json_response
 from cluster.api.http.routes import RouteTable
 from cluster.control.bindings.host_paths import is_shared_directory, is_within
 from cluster.control.volumes.removal import VolumeRemoval
-from cluster.formats.volumes.driver import check_name
+from cluster.formats.volumes.driver import BoundDirectory, backing, check_name
 from cluster.formats.volumes.tar_format import SINGLE_FILE
 from cluster.linux.free_space import check_space
+from cluster.linux.mount_table import read_mountinfo
 from cluster.model.errors import ConflictError, InvalidArgumentError, NotFoundError
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.restore import Restore, RestoredCopy, kept_name
 from cluster.model.volume import is_system_path
 from cluster.volumes import restore_staging
-from cluster.volumes.catalog import Volume
+from cluster.volumes.catalog import Volume, data_directory
+from cluster.volumes.path_aliases import certain_aliases_of
 
 COPIES_PATH = "/hivewire/restored-copies"
 routes = RouteTable()
@@ -90,22 +94,69 @@ class Target(msgspec.Struct):
     is_mount_point: bool = False
     stack: str = ""
     """For a volume, the stack that its labels name."""
+    overlapping: tuple[str, ...] = ()
+    """The volumes and paths in the request's body that share files with `resolved_path`."""
 
 
 @routes.post(COPIES_PATH + "/check")
 async def check(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with the `Target`, or with the reason why it cannot be replaced."""
-    store = backend.volumes
+    """Respond with the `Target`, or with the reason why it cannot be replaced.
+
+    The body is a JSON array of the volume names and host paths to compare with it.
+    """
+    try:
+        others = msgspec.json.decode(await request.read(), type=list[str])
+    except msgspec.MsgspecError as error:
+        raise InvalidArgumentError(f"invalid request body: {error}") from error
     async with _reading(backend, request) as (copy, destination):
-        if not copy.is_host_path:
-            return json_response(await _check_volume(backend, copy, destination))
-        location = await store.storage.locate(destination)
-        path, own = location.path, str(store.docker_root.parent)
-        if is_within(path, own) or is_within(own, path):
-            raise ConflictError(f"{copy.target} overlaps with the node's data root")
-        if is_system_path(path) or is_shared_directory(path):
-            raise ConflictError(f"{copy.target} leads to {path}")
-        return json_response(await _check_path(backend, copy, location))
+        describe = _check_host_path if copy.is_host_path else _check_volume
+        target = await describe(backend, copy, destination)
+        if others and target.resolved_path:
+            target.overlapping = await _overlapping(backend, target.resolved_path, others)
+    return json_response(target)
+
+
+async def _check_host_path(backend: LocalNode, copy: CopyRequest, destination: Path) -> Target:
+    store = backend.volumes
+    location = await store.storage.locate(destination)
+    path, own = location.path, str(store.docker_root.parent)
+    if is_within(path, own) or is_within(own, path):
+        raise ConflictError(f"{copy.target} overlaps with the node's data root")
+    if is_system_path(path) or is_shared_directory(path):
+        raise ConflictError(f"{copy.target} leads to {path}")
+    return await _check_path(backend, copy, location)
+
+
+async def _overlapping(backend: LocalNode, path: str, others: Sequence[str]) -> tuple[str, ...]:
+    """Return the volumes and host paths that lead to a real path, into it, or to a parent of it."""
+    mountinfo = await asyncio.to_thread(read_mountinfo)
+    aliases = certain_aliases_of(path, mountinfo)
+    found = []
+    for other in others:
+        if not (real := await _real_path(backend, other)):
+            continue
+        is_view = any(is_shared_directory(it) or is_system_path(it) for it in (other, real))
+        pairs = product(aliases, certain_aliases_of(real, mountinfo))
+        if any(is_within(it, own) or (is_within(own, it) and not is_view) for own, it in pairs):
+            found.append(other)
+    return tuple(found)
+
+
+async def _real_path(backend: LocalNode, source: str) -> str:
+    """Return where a volume or host path leads, or "" if this node cannot mount it."""
+    store = backend.volumes
+    try:
+        if not source.startswith("/"):
+            device = backing((await store.find(source)).options)
+            data = data_directory(store.docker_root.parent, source)
+            source = device.path if isinstance(device, BoundDirectory) else str(data)
+        return (await store.storage.locate(source)).path
+    except NotFoundError:
+        return ""
+    except OSError as error:
+        if error.errno == errno.ELOOP:
+            return ""
+        raise
 
 
 async def _check_volume(backend: LocalNode, copy: CopyRequest, directory: Path) -> Target:

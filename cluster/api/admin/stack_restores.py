@@ -9,7 +9,7 @@ Source: `docs/design/volumes.md`.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -32,7 +32,14 @@ from cluster.api.http.streaming import while_connected
 from cluster.api.local_images.tags import read_local_names
 from cluster.control.bindings.host_paths import is_within
 from cluster.control.restores.naming import refusal
-from cluster.control.restores.plan import RestoreOptions, RestorePlan, check_located, plan_restore
+from cluster.control.restores.plan import (
+    RestoreOptions,
+    RestorePlan,
+    check_located,
+    foreign_storage,
+    foreign_use,
+    plan_restore,
+)
 from cluster.control.restores.steps import LEASE_S, describe_wait
 from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.stack_archive import StackManifest, Stream
@@ -49,6 +56,7 @@ logger = logging.getLogger(__name__)
 RESTORES_PATH = "/hivewire/stack-restores"
 RENEW_PERIOD_S = LEASE_S / 20
 CHECK_TIMEOUT_S = 30.0
+_CHANGED = "the stack, its nodes or other stacks' storage have changed meanwhile. Try again"
 
 routes = RouteTable()
 
@@ -211,20 +219,50 @@ async def _survey(
         if not copy.is_host_path:  # the volumes of a node share one disk
             needed_bytes[copy.node] += size_bytes
             size_bytes = needed_bytes[copy.node]
-        target = copy.host_path or copy.local_name
-        path = CopyRequest("plan", copy.number, target, size_bytes=size_bytes).path("check")
         node = NodeApi(backend, snapshot.nodes[copy.node])
-        try:
-            async with asyncio.timeout(CHECK_TIMEOUT_S):
-                targets[copy.number] = await node.call(path, None, Target)
-        except (ConflictError, TimeoutError) as error:
-            cause = str(error) or f"node {node.name} did not respond"
-            raise refusal(manifest.volumes[copy.number], cause) from error
+        targets[copy.number] = await _check_copy(node, manifest, copy, size_bytes)
     survey = _Survey(manifest, options, plan, targets)
     for copy, cause in _conflicts(survey):
         raise refusal(manifest.volumes[copy.number], cause)
     check_located(snapshot, manifest, options.stack, replace(plan, copies=survey.copies))
+    await _check_foreign_storage(backend, snapshot, survey)
     return survey
+
+
+async def _check_copy(
+    node: NodeApi,
+    manifest: StackManifest,
+    copy: RestoredCopy,
+    size_bytes: int = 0,
+    others: Sequence[str] = (),
+) -> Target:
+    target = copy.host_path or copy.local_name
+    path = CopyRequest("plan", copy.number, target, size_bytes=size_bytes).path("check")
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            return await node.call(path, others, Target)
+    except (ConflictError, TimeoutError) as error:
+        cause = str(error) or f"node {node.name} did not respond"
+        raise refusal(manifest.volumes[copy.number], cause) from error
+
+
+async def _check_foreign_storage(
+    backend: StoreLocalAndRemote, snapshot: Snapshot, survey: _Survey
+) -> dict[int, dict[str, str]]:
+    """Have the nodes compare the copies with their `foreign_storage`, and return that."""
+    manifest, stack = survey.manifest, survey.options.stack
+    foreign = foreign_storage(snapshot, manifest, stack, replace(survey.plan, copies=survey.copies))
+    for copy in survey.copies:
+        if not (users := foreign.get(copy.number)):
+            continue
+        node = NodeApi(backend, snapshot.nodes[copy.node])
+        target = await _check_copy(node, manifest, copy, others=list(users))
+        if target.resolved_path != copy.resolved_path:
+            raise ConflictError(_CHANGED)
+        for source in sorted(users.keys() & target.overlapping):
+            storage = f"{copy.resolved_path} through {source}"
+            raise foreign_use(manifest.volumes[copy.number], users[source], storage, stack)
+    return foreign
 
 
 def _conflicts(survey: _Survey) -> Iterator[tuple[RestoredCopy, str]]:
@@ -319,11 +357,13 @@ async def _commit(backend: StoreLocalAndRemote, survey: _Survey, restore: Restor
             raise ConflictError("the stack or its nodes have changed during the upload. Try again")
         located = replace(survey.plan, copies=restore.copies)
         check_located(snapshot, survey.manifest, restore.stack, located)
+        if foreign_storage(snapshot, survey.manifest, restore.stack, located) != checked:
+            raise ConflictError(_CHANGED)
         changes: list[Change] = [AdvanceRestore(restore.id, RestoreStep.COMMIT)]
         changes += with_images(snapshot, survey.plan.images, local, backend.now())
         return changes, None
 
-    await fresh_snapshot(backend)
+    checked = await _check_foreign_storage(backend, await fresh_snapshot(backend), survey)
     try:
         await backend.transact(decide)
     except UnavailableError as error:

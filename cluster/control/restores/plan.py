@@ -5,7 +5,7 @@ and once more on the state on which the restore commits.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from posixpath import relpath
 
@@ -149,6 +149,35 @@ def check_located(
         )
 
 
+def foreign_storage(
+    snapshot: Snapshot, manifest: StackManifest, stack: str, plan: RestorePlan
+) -> dict[int, dict[str, str]]:
+    """Return the volumes and host paths of other stacks that a located copy must not overlap.
+
+    Only its node can tell where they lead.
+
+    Returns:
+        By the number of the copy, each volume name or path with a service that uses it.
+    """
+    found: dict[int, dict[str, str]] = {}
+    for copy in plan.copies:
+        is_own = manifest.stack == stack and copy.number in plan.mounted
+        if copy.resolved_path and not is_own and copy.node in snapshot.nodes:
+            is_foreign = _foreign_test(snapshot, copy, manifest, stack)
+            uses = sorted(_storage_uses(snapshot, copy))
+            found[copy.number] = {source: user for source, user in uses if is_foreign(user)}
+    return found
+
+
+def foreign_use(exported: ExportedVolume, user: str, storage: str, stack: str) -> ConflictError:
+    """Return the error for a directory whose destination the service `user` has as `storage`."""
+    return refusal(
+        exported,
+        f"{user} uses {storage}, and is not part of {stack}. Deploy {stack} "
+        "with storage of its own first",
+    )
+
+
 def _stack(service: Service) -> str:
     return service.spec.labels.get(STACK_LABEL, "")
 
@@ -219,7 +248,16 @@ def _check_owner(
         raise refusal(exported, f"{path} is not the directory of one program")
     if is_same_name and is_mounted:
         return
+    is_foreign = _foreign_test(snapshot, copy, manifest, stack)
+    for user in sorted(filter(is_foreign, _services_with(snapshot, copy))):
+        raise foreign_use(exported, user, path or copy.local_name, stack)
 
+
+def _foreign_test(
+    snapshot: Snapshot, copy: RestoredCopy, manifest: StackManifest, stack: str
+) -> Callable[[str], bool]:
+    """Return a function that tells whether the service with a name is outside the stack."""
+    is_same_name = manifest.stack == stack
     stacks = {it.spec.name: _stack(it) for it in snapshot.services.values()}
     names = Names(snapshot, manifest, stack)
     own = {names.service(it.name) for it in manifest.services}
@@ -234,31 +272,30 @@ def _check_owner(
         # The prefix alone is too weak for a copy: `shop_prod_db` is not part of `shop`.
         return not (is_same_name and service.startswith(f"{stack}_"))
 
-    for user in sorted(filter(is_foreign, _services_with(snapshot, copy))):
-        raise refusal(
-            exported,
-            f"{user} uses {path or copy.local_name}, and is not part of {stack}. Deploy {stack} "
-            "with storage of its own first",
-        )
+    return is_foreign
 
 
 def _services_with(snapshot: Snapshot, copy: RestoredCopy) -> set[str]:
     """Return the services that mount a copy's name or path, or are bound to it, on any node."""
     path = copy.host_path
 
-    def overlaps(source: str) -> bool:
-        other = path_on_node(source, snapshot.nodes[copy.node])
+    def overlaps(other: str) -> bool:
         if not path or not other.startswith("/"):
             return other == copy.local_name
         is_view = is_shared_directory(other) or is_system_path(other)
         return is_within(other, path) or (is_within(path, other) and not is_view)
 
-    users = {it.service for it in all_bindings(snapshot) if overlaps(it.volume)}
+    return {user for source, user in _storage_uses(snapshot, copy) if overlaps(source)}
+
+
+def _storage_uses(snapshot: Snapshot, copy: RestoredCopy) -> set[tuple[str, str]]:
+    """Return each volume and host path, as a copy's node would name it, with each of its users."""
+    uses = {(it.volume, it.service) for it in all_bindings(snapshot)}
     for service in snapshot.services.values():
-        mounts = replica_mounts(service, replace(copy.bindings[0], target=""))
-        if any(overlaps(it.volume) or overlaps(it.host_path) for it in mounts):
-            users.add(service.spec.name)
-    return users
+        for mount in replica_mounts(service, replace(copy.bindings[0], target="")):
+            uses.update((it, service.spec.name) for it in (mount.volume, mount.host_path))
+    node = snapshot.nodes[copy.node]
+    return {(path_on_node(source, node), user) for source, user in uses if source}
 
 
 def _check_users(snapshot: Snapshot, copies: tuple[RestoredCopy, ...], stack: str) -> None:
