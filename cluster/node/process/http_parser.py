@@ -10,7 +10,7 @@ would count them, although they occupy the event loop. Nodes never fragment a me
 
 from typing import Any
 
-from aiohttp import WebSocketError, WSCloseCode, http_parser
+from aiohttp import WebSocketError, WSCloseCode, WSMsgType, http_parser
 from aiohttp._websocket.reader_py import WebSocketReader
 
 _handle_frame = vars(WebSocketReader)["_handle_frame"]
@@ -22,10 +22,13 @@ class _PayloadParser(http_parser.HttpPayloadParser):
         return super().feed_data(*args, **kwargs)
 
 
-def _handle_whole_message(reader: WebSocketReader, is_final: bool, *frame: object) -> None:
-    if not is_final:
+def _handle_whole_message(
+    reader: WebSocketReader, is_final: bool, opcode: int, *frame: object
+) -> None:
+    # For a control frame, `is_final` is that of the last data frame, and false before the first.
+    if not is_final and opcode < WSMsgType.CLOSE:
         raise WebSocketError(WSCloseCode.PROTOCOL_ERROR, "fragmented WebSocket message")
-    _handle_frame(reader, is_final, *frame)
+    _handle_frame(reader, is_final, opcode, *frame)
 
 
 def patch_parsers() -> None:
