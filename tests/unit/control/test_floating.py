@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from cluster.control.floating import check_not_floating, decide, floating_info, with_address
-from cluster.model.cluster import FloatingAddress, parse_address
+from cluster.model.cluster import FLOATING_ADDRESSES_MAX, FloatingAddress, parse_address
 from cluster.model.errors import ClusterError, FailedPreconditionError, InvalidArgumentError
 from cluster.model.https.settings import Https
 from cluster.model.ids import NetworkId, NodeId, ServiceId
@@ -124,3 +124,15 @@ def test_hook_address_moves_to_ready_node_and_not_back(state: NodeState) -> None
     assert {first, second} == {"a", "b"}
     assert converged(with_nodes(snapshot, node(first)))[1] == second
     assert converged(with_nodes(snapshot, replace(node(second), state=state)))[1] == second
+
+
+def test_addresses_beyond_the_limit_are_refused() -> None:
+    world = World()
+    world.handle("cluster")
+    snapshot = world.snapshot
+    cluster = snapshot.cluster
+    for number in range(FLOATING_ADDRESSES_MAX):
+        cluster = with_address(cluster, FloatingAddress(f"198.51.100.{number + 1}"), snapshot)
+    assert len(cluster.floating_addresses) == FLOATING_ADDRESSES_MAX
+    with pytest.raises(FailedPreconditionError, match=f"limit of {FLOATING_ADDRESSES_MAX} float"):
+        with_address(cluster, FloatingAddress(ADDRESS), snapshot)
