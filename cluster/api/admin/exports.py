@@ -31,7 +31,7 @@ from cluster.api.http.request import (
     fresh_snapshot,
     json_response,
     query_flag,
-    read_body_untrusted,
+    read_typed_body_untrusted,
 )
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written
@@ -171,10 +171,7 @@ async def record_export(backend: ClusterStore, request: web.Request) -> web.Resp
     Raises:
         InvalidArgumentError: If the body is not a `Receipt`.
     """
-    try:
-        receipt = msgspec.convert(await read_body_untrusted(request), Receipt)
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid receipt: {error}") from error
+    receipt = await read_typed_body_untrusted(request, Receipt, "receipt")
     exported_at = min(receipt.exported_at, backend.now())
 
     def decide(snapshot: Snapshot) -> Decision[None]:

@@ -20,13 +20,13 @@ from cluster.aio.task_group import ungrouped
 from cluster.aio.waiting import wait_for_event
 from cluster.api.backend.local_node import LocalNode, require_agent
 from cluster.api.http.node_client import NodeApi
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, lines, stream_written
 from cluster.control.volumes.exports import is_system_source
 from cluster.formats.volumes.pause import PAUSE_S_MAX
 from cluster.model.container import MountKind
-from cluster.model.errors import ClusterError, ConflictError, InvalidArgumentError, UnavailableError
+from cluster.model.errors import ClusterError, ConflictError, UnavailableError
 from cluster.model.ids import TaskId
 from cluster.model.syntax.text import loggable
 from cluster.model.task import Task, is_standalone, task_name
@@ -79,10 +79,7 @@ async def pause(backend: LocalNode, request: web.Request) -> web.StreamResponse:
     Raises:
         InvalidArgumentError: If the body is not a `PauseRequest`.
     """
-    try:
-        wanted = msgspec.convert(await read_body_untrusted(request), PauseRequest)
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid pause request: {error}") from error
+    wanted = await read_typed_body_untrusted(request, PauseRequest, "pause request")
     ends, key, has_ended = _ENDS.of(request), request.match_info["id"], asyncio.Event()
 
     async def run(write: Write) -> None:

@@ -87,6 +87,14 @@ async def read_body_untrusted(request: web.Request) -> Json:
     return decode_object_untrusted(body)
 
 
+async def read_typed_body_untrusted[T](request: web.Request, kind: type[T], subject: str) -> T:
+    """Like `read_body_untrusted`, but convert the body to `kind`. Errors call it `subject`."""
+    try:
+        return msgspec.convert(await read_body_untrusted(request), kind)
+    except msgspec.ValidationError as error:
+        raise InvalidArgumentError(f"invalid {subject}: {error}") from error
+
+
 def version_numbers(version: str) -> tuple[int, ...]:
     """Parse an API version such as `1.51` into a tuple of integers for comparison."""
     return tuple(int(part[:6]) for part in version.split("."))

@@ -22,7 +22,7 @@ from aiohttp import web
 from cluster.aio.storage import StorageTimeoutError
 from cluster.api.backend.interfaces import StoreLocalAndRemote
 from cluster.api.http.node_client import NodeApi
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import Write, stream_written, while_connected
 from cluster.control.image_copies import is_granted, sources
@@ -34,7 +34,6 @@ from cluster.images.threads import start_in_thread
 from cluster.model.errors import (
     ClusterError,
     FailedPreconditionError,
-    InvalidArgumentError,
     NotFoundError,
     UnavailableError,
 )
@@ -82,10 +81,7 @@ async def check(backend: StoreLocalAndRemote, request: web.Request) -> web.Respo
     Raises:
         InvalidArgumentError: If the body is not a `CopyCheck`.
     """
-    try:
-        asked = msgspec.convert(await read_body_untrusted(request), CopyCheck)
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid image check: {error}") from error
+    asked = await read_typed_body_untrusted(request, CopyCheck, "image check")
     found = await backend.images.disk.call(complete_images, backend.images, asked.images)
     return json_response({"images": sorted(found)})
 
