@@ -35,8 +35,10 @@ class Task:
         return {it.pid for it in processes_of(self.runtime.pid(self.id))}
 
     def find_shells(self):
+        """Find the shells, without their children, which look the same until they run `sleep`."""
         processes = processes_of(self.runtime.pid(self.id))
-        self.shells = [it.pid for it in processes if it.command.startswith("sh ")]
+        parents = {it.pid: it.parent for it in processes if it.command == " ".join(BUSY)}
+        self.shells = [pid for pid, parent in parents.items() if parent not in parents]
         return self.shells
 
     async def runs(self, timeout_s=PROMPT_S):
@@ -85,7 +87,7 @@ async def task(runtime, tmp_path, monkeypatch):
 
 async def test_pause_freezes_command_and_execs_and_delays_new_execs(task):
     running = await task.runtime.execute(task.spec, ExecSpec(BUSY))
-    assert len(task.find_shells()) >= 2
+    assert await poll_until(lambda: len(task.find_shells()) == 2, PROMPT_S, 0.05)
     async with asyncio.TaskGroup() as group, task.paused():
         late = group.create_task(task.runtime.execute(task.spec, ExecSpec(("true",))))
         assert not await task.runs(0.1)
