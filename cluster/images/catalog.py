@@ -41,6 +41,8 @@ class Entry(msgspec.Struct, frozen=True):
     """
     is_unconfirmed: bool = False
     """Whether this is a local tag that an archive has chosen, and no operator has named."""
+    nested_indexes: tuple[str, ...] = ()
+    """Digests of the indexes between `digest` and `manifest`."""
 
     @property
     def reference(self) -> Reference:

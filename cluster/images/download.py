@@ -18,6 +18,7 @@ from cluster.formats.images.manifest import (
     read_blob_sizes_untrusted,
     read_manifest_untrusted,
 )
+from cluster.images.indexes import PlatformManifest
 from cluster.images.registry import ARCHITECTURE
 from cluster.images.session import Session
 from cluster.images.staging import Staging
@@ -56,16 +57,17 @@ class Download:
         self._stored = stored
         self._complete: list[str] = []
 
-    async def run(self, session: Session, on_progress: OnProgress) -> str:
-        """Download and store the blobs of an image, and return the digest of its manifest.
+    async def run(self, session: Session, on_progress: OnProgress) -> PlatformManifest:
+        """Download and store the blobs of an image, and return its manifest.
 
         Raises:
             ImageError: If the download fails or stalls, or its result is invalid.
             OSError: If the disk is nearly full.
         """
         on_progress(Progress("Pulling"))
-        digest, content = await session.platform_manifest(ARCHITECTURE)
-        index = await session.manifest((await session.resolve()).digest)  # other nodes need it
+        found = await session.platform_manifest(ARCHITECTURE)
+        content = found.content
+        indexes = [await session.manifest(it) for it in found.indexes]
         manifest, sizes = read_manifest_untrusted(content), read_blob_sizes_untrusted(content)
         layers = [it for it in dict.fromkeys(manifest.layers) if it not in self._stored]
         limits = {it: min(sizes[it] or LAYER_BYTES_MAX, LAYER_BYTES_MAX) for it in layers}
@@ -79,9 +81,9 @@ class Download:
             with contextlib.suppress(OSError):  # for the next attempt
                 await in_thread(self._publish, self._complete)
             raise
-        documents = [await in_thread(self._staging.put, it) for it in {content, index}]
+        documents = [await in_thread(self._staging.put, it) for it in (content, *indexes)]
         await in_thread(self._publish, [*self._complete, *documents])
-        return digest
+        return found
 
     async def _receive(
         self,

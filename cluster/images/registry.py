@@ -146,8 +146,8 @@ class Registry:
         """Return an image's configuration. Of an index, that is the one for this platform."""
         async with self.session(reference, auth, cluster) as session:
             async with self._lookups.setdefault(await session.resolve(), asyncio.Lock()):
-                _, manifest = await session.platform_manifest(ARCHITECTURE)
-            return await _read_configuration(session, manifest)
+                manifest = await session.platform_manifest(ARCHITECTURE)
+            return await _read_configuration(session, manifest.content)
 
     async def push(
         self,

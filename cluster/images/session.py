@@ -11,17 +11,14 @@ import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import replace
 
-from cluster.formats.images.image import ImageError, ImageNotFoundError
-from cluster.formats.images.manifest import (
-    MANIFEST_BYTES_MAX,
-    is_digest,
-    read_platform_manifests_untrusted,
-)
+from cluster.formats.images.image import ImageError
+from cluster.formats.images.manifest import MANIFEST_BYTES_MAX, is_digest
 from cluster.formats.images.reference import Reference
 from cluster.images.distribution import messages
 from cluster.images.distribution.channel import Channel
 from cluster.images.distribution.messages import STALLED_S, Call, Data, Done, Failure, Target
 from cluster.images.error_messages import explain
+from cluster.images.indexes import PlatformManifest, find_platform_manifest
 from cluster.images.manifest_cache import ManifestCache
 
 ANSWER_TIMEOUT_S = 60.0
@@ -61,25 +58,17 @@ class Session:
         return self._image
 
     async def manifest(self, digest: str) -> bytes:
-        """Return the image's index, or one of its manifests."""
+        """Return one of the image's indexes or manifests."""
 
         async def request() -> bytes:
             return (await self.call(messages.GetManifest(digest))).content
 
         return await self._document(digest, request)
 
-    async def platform_manifest(self, architecture: str) -> tuple[str, bytes]:
-        """Return the digest and the content of the manifest for Linux on `architecture`."""
+    async def platform_manifest(self, architecture: str) -> PlatformManifest:
+        """Return the manifest for Linux on `architecture`."""
         image = await self.resolve()
-        content = await self.manifest(image.digest)
-        listed = read_platform_manifests_untrusted(content, architecture)
-        if listed is None:
-            return image.digest, content
-        if not listed:
-            raise ImageNotFoundError(
-                f"no matching manifest for linux/{architecture} in the manifest list entries"
-            )
-        return listed[0], await self.manifest(listed[0])
+        return await find_platform_manifest(image.digest, architecture, self.manifest)
 
     async def configuration(self, digest: str) -> bytes:
         """Return a configuration that one of the image's manifests lists."""

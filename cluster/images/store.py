@@ -465,12 +465,15 @@ class ImageStore:
                 async with drafting(self.layers, self.drafts, on_progress) as drafts:
                     download = await in_thread(self._download, layout, pinned.domain, drafts)
                     async with self.registry.session(pinned, auth, cluster) as session:
-                        manifest = await download.run(session, on_progress)
+                        found = await download.run(session, on_progress)
                     async with locked(self.directory / LOCK, is_shared=True):
-                        config = await self._unpack(manifest, drafts, on_progress)
+                        config = await self._unpack(found.digest, drafts, on_progress)
                         # The blobs must be on disk before the reference.
                         await in_thread(syscalls.sync_file_system, str(self.directory))
-                        entry = Entry(str(pinned), pinned.digest, manifest, config)
+                        nested = found.indexes[1:]
+                        entry = Entry(
+                            str(pinned), pinned.digest, found.digest, config, nested_indexes=nested
+                        )
                         await self.save_name(entry)
                         return entry
             except FileNotFoundError:
@@ -548,7 +551,7 @@ class ImageStore:
         return manifest.config
 
     def blobs_of(self, entry: Entry, *, with_layers: bool) -> set[str]:
-        """Return the digests of an image's manifest and configuration, and optionally its layers.
+        """Return the digests of an image's manifest, nested indexes and configuration.
 
         Args:
             entry: Catalog entry of the image.
@@ -560,7 +563,8 @@ class ImageStore:
             FileNotFoundError: If it is not stored.
         """
         manifest = self.manifest(entry.manifest)
-        return {entry.manifest, entry.config, *(manifest.layers if with_layers else ())}
+        layers = manifest.layers if with_layers else ()
+        return {entry.manifest, *entry.nested_indexes, entry.config, *layers}
 
     def manifest(self, digest: str) -> Manifest:
         """Read and parse a stored manifest.

@@ -36,6 +36,8 @@ For each path, every task of the image needs a new volume, a mount, and a copy o
 """
 VARIANTS_MAX = 8
 """Maximum number of an index's manifests for one CPU architecture that are considered."""
+INDEXES_MAX = 8
+"""Maximum number of an image's indexes, nested ones included, that are searched for a manifest."""
 VALUES_MAX = 100_000
 """Maximum number of commas and opening brackets in a document, which bounds its parsing time."""
 DEPTH_MAX = 64
@@ -63,6 +65,7 @@ CHAIN_CHARS = 24
 IMAGE_TYPE = "application/vnd.oci.image.manifest.v1+json"
 _INDEX_TYPE = "application/vnd.oci.image.index.v1+json"
 """Default media types. The `mediaType` field is required by Docker, but optional in OCI."""
+_INDEX_TYPES = (_INDEX_TYPE, "application/vnd.docker.distribution.manifest.list.v2+json")
 _BASE_VARIANTS = {"amd64": ("", "v1"), "arm64": ("", "v8"), "arm": ("v7", "", "v6", "v5")}
 """The variants that every CPU of an architecture runs, best first. `amd64/v3` needs AVX2."""
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
@@ -70,10 +73,11 @@ _NANOSECONDS = 1e9
 
 
 class _Descriptor(msgspec.Struct):
+    """A blob. The `urls` of a foreign layer are ignored: they could name any host on the LAN."""
+
     digest: str
     size: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
     mediaType: _Name = ""  # noqa: N815 - field name from the specification
-    urls: list[str] | None = None
 
 
 class _Manifest(msgspec.Struct):
@@ -91,6 +95,7 @@ class _Platform(msgspec.Struct):
 
 class _Listed(msgspec.Struct):
     digest: str = ""
+    mediaType: _Name = ""  # noqa: N815
     platform: _Platform | None = None
 
 
@@ -166,7 +171,7 @@ class ManifestOrIndex:
     """Platforms (OS and CPU architecture) that the image supports.
 
     A multi-platform index lists them. A single manifest does not, so its platform must be read from
-    the image configuration.
+    the image configuration. There are none if a nested index may have any platform.
     """
 
 
@@ -213,8 +218,6 @@ def read_manifest_untrusted(content: bytes) -> Manifest:
     _check_layers(digests[1:])
     if not all(map(_DIGEST.fullmatch, digests)):
         raise ImageError("invalid image manifest: expected only sha256 digests")
-    if any(it.urls for it in blobs):
-        raise ImageError("invalid manifest: blobs with external `urls` are not supported")
     return Manifest(digests[0], digests[1:])
 
 
@@ -259,6 +262,8 @@ def read_manifest_or_index_untrusted(content: bytes) -> ManifestOrIndex:
     listed = (it.platform for it in found.manifests or () if it.platform is not None)
     # Skip build attestations, which are listed with the platform unknown/unknown.
     platforms = [Platform(it.os, it.architecture) for it in listed if it.os != "unknown"]
+    if any(it.platform is None and it.mediaType in _INDEX_TYPES for it in found.manifests or ()):
+        platforms = []
     is_index = found.manifests is not None
     return ManifestOrIndex(
         media_type=found.mediaType or (_INDEX_TYPE if is_index else IMAGE_TYPE),

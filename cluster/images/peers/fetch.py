@@ -18,10 +18,10 @@ from cluster.formats.images.manifest import (
     read_blob_sizes_untrusted,
     read_description_untrusted,
     read_manifest_untrusted,
-    read_platform_manifests_untrusted,
 )
 from cluster.formats.images.reference import Reference
 from cluster.images.download import PROGRESS_S
+from cluster.images.indexes import PlatformManifest, find_platform_manifest
 from cluster.images.layers import LayerSource
 from cluster.images.locks import locked
 from cluster.images.peers.pace import Download, Pace, paced
@@ -115,7 +115,8 @@ class PeerFetcher:
                 manifest = await blobs.stage_image(self._architecture, is_repair=is_repair)
                 is_stored = await in_thread(lambda: store.local(name) and store.find(str(name)))
                 if blobs.has_received or not is_stored:
-                    image = NewImage(manifest, (name,), is_local)
+                    nested = manifest.indexes[1:]
+                    image = NewImage(manifest.digest, (name,), is_local, nested_indexes=nested)
                     await add_images(store, staging, [image], on_progress)
         if blobs.has_received:
             logger.info(
@@ -144,16 +145,16 @@ class _ImageDownload:
         self.has_received = False
         self.received_bytes = 0
 
-    async def stage_image(self, architecture: str, *, is_repair: bool) -> str:
-        """Stage all blobs, and return the digest of the manifest for `architecture`."""
-        manifest = self._image
-        listed = read_platform_manifests_untrusted(await self._document(manifest), architecture)
-        if listed is not None:
-            manifest = await self._first_available(listed)
-        await self._stage_blobs(await self._document(manifest), is_repair=is_repair)
-        if listed is not None:  # so that this node can pass the image on
+    async def stage_image(self, architecture: str, *, is_repair: bool) -> PlatformManifest:
+        """Stage all blobs, and return the manifest for `architecture`."""
+        # Other nodes store only the manifest that they run, and the indexes that lead to it.
+        found = await find_platform_manifest(
+            self._image, architecture, self._document, skips_unreadable=True
+        )
+        await self._stage_blobs(found.content, is_repair=is_repair)
+        if found.indexes:  # so that this node can pass the image on
             await in_thread(self._staging.publish, self._image)
-        return manifest
+        return found
 
     async def _stage_blobs(self, document: bytes, *, is_repair: bool) -> None:
         """Stage the configuration and the layers of a manifest."""
@@ -174,18 +175,6 @@ class _ImageDownload:
                     if not (blob in unpacked and await in_thread(self._staging.reuse, blob)):
                         await self._stage(blob, sizes[blob])
                     staged.release()
-
-    async def _first_available(self, manifests: Sequence[str]) -> str:
-        """Stage one of the manifests. Other nodes store only the one that they run."""
-        failure = ImageError("no matching manifest for this host's CPU architecture")
-        for manifest in manifests:
-            try:
-                await self._stage(manifest, MANIFEST_BYTES_MAX)
-            except ImageError as error:
-                failure = error
-            else:
-                return manifest
-        raise failure
 
     async def _document(self, digest: str) -> bytes:
         await self._stage(digest, MANIFEST_BYTES_MAX)

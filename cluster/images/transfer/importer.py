@@ -34,12 +34,14 @@ class NewImage:
     """Names to store. Each tag is set, and each repository gets a reference by digest.
 
     That digest is the name's own if it has one, and otherwise `manifest`. If the two differ, the
-    caller must have verified that the name's digest is an index that lists the manifest.
+    caller must have verified that the name's digest is an index that leads to the manifest.
     """
     is_local: bool = True
     """Whether the image is in no registry. See `Entry.is_local`."""
     is_unconfirmed: bool = False
     """Whether an archive has chosen the names. They then replace no other image's."""
+    nested_indexes: tuple[str, ...] = ()
+    """See `Entry.nested_indexes`."""
 
 
 async def add_images(
@@ -110,13 +112,20 @@ async def _unpack(
     """Unpack an image, and return the catalog entries to add, those by digest first."""
     await in_thread(staging.publish, image.manifest)
     manifest = await in_thread(store.manifest, image.manifest)
-    for digest in (manifest.config, *manifest.layers):
+    for digest in (*image.nested_indexes, manifest.config, *manifest.layers):
         await in_thread(staging.publish, digest)
     await store.unpack(image.manifest, on_progress)
     names = [replace(it, digest=it.digest or image.manifest) for it in image.names or (UNNAMED,)]
     references = [(it.pinned, it.digest) for it in names]
     references += [(it.tagged, it.digest) for it in names if it.tag]
     return [
-        Entry(str(reference), digest, image.manifest, manifest.config, image.is_local)
+        Entry(
+            str(reference),
+            digest,
+            image.manifest,
+            manifest.config,
+            image.is_local,
+            nested_indexes=image.nested_indexes,
+        )
         for reference, digest in dict.fromkeys(references)
     ]

@@ -54,6 +54,7 @@ SECTIONS: Sections = {
     "Untrusted images": [
         ("Size of a manifest, index or configuration", size(manifest.MANIFEST_BYTES_MAX)),
         ("JSON values in one of them", manifest.VALUES_MAX),
+        ("Indexes searched for an image's manifest, nested ones included", manifest.INDEXES_MAX),
         ("Labels, variables or arguments of an image", manifest.ITEMS_MAX),
         ("Size of an image's labels", size(manifest.LABELS_BYTES_MAX)),
         ("Size of an image's variables and commands", size(manifest.PROCESS_BYTES_MAX)),

@@ -1,4 +1,4 @@
-"""Loads generated archives into the Docker Engine, with both image stores, and into hivewire."""
+"""Loads and pulls generated images with hivewire, and with both image stores of the Engine."""
 
 import io
 import shutil
@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from cluster.images.store import ImageStore
+from tests.support import manifest_variants
 from tests.support.archive_variants import NAME, TEXT, variants, without_layers
 from tests.support.clusters.base import HIVEWIRE
 from tests.support.docker_engine import RECENT_DOCKER, RECENT_ROOT, DockerEngine
 from tests.support.prerequisites import requires
-from tests.system.applications.lab import Lab, Node, running_lab
+from tests.system.applications.lab import GATEWAY, Lab, Node, running_lab
 
 pytestmark = requires(RECENT_DOCKER)
 STORES = {"classic": "m1", "containerd": "w1"}
@@ -25,7 +26,8 @@ def lab() -> Generator[Lab]:
     with running_lab(workers=1) as lab:
         for store, host in STORES.items():
             DockerEngine(lab[host].run, RECENT_ROOT).start(
-                "--bridge none --iptables=false", has_containerd_store=store == "containerd"
+                f"--bridge none --iptables=false --insecure-registry={GATEWAY}/32",
+                has_containerd_store=store == "containerd",
             )
         yield lab
 
@@ -74,6 +76,25 @@ def test_archive_that_either_store_loads_is_loaded(variant: str, lab: Lab) -> No
     assert TEXT in theirs.values()
     for load in (node, [str(HIVEWIRE), "-H", f"unix://{lab['m1'].socket}"]):
         assert text_on_node(lab["m1"], load, content) == TEXT
+
+
+@pytest.mark.parametrize("variant", manifest_variants.variants(""))
+def test_image_that_either_store_pulls_is_pulled(variant: str, lab: Lab) -> None:
+    registry, node = lab.registry, lab["m1"]
+    url, name = f"http://{registry.address}/missing", f"{registry.address}/{variant}:1"
+    registry.images[f"{variant}:1"] = manifest_variants.variants(url)[variant]
+    theirs = {}
+    for store in STORES:
+        registry.log.clear()
+        client = engine(lab, store)
+        done = subprocess.run([*client, "pull", name], capture_output=True, check=False)
+        theirs[store] = done.returncode
+        print(variant, store, done.stderr, "GET /missing" in dict(registry.log))  # noqa: T201
+        subprocess.run([*client, "rmi", name], capture_output=True, check=False)
+    assert 0 in theirs.values() or variant == "second"  # both give up after the first index
+    node.docker(f"pull {name}")
+    image = ImageStore(node.path(node.data_root / "images")).find(name)
+    assert Path(image.layers[0], "file").read_text() == TEXT
 
 
 def test_image_without_layers_runs_a_mounted_program(lab: Lab) -> None:

@@ -76,7 +76,6 @@ def test_excessive_configuration_is_rejected(config: object) -> None:
         {"layers": [{"digest": "sha256:../../etc"}]},
         {"layers": [{"digest": DIGEST}] * 128},
         {"layers": 0},
-        {"layers": [{"digest": DIGEST, "urls": ["http://169.254.169.254/"]}]},
         {"annotations": {"large": "x" * MANIFEST_BYTES_MAX}},
         {"layers": [{"digest": DIGEST, "size": -1}]},
         {"annotations": dict.fromkeys(map(str, range(200_000)), "")},

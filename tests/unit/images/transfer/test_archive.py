@@ -37,7 +37,7 @@ pytestmark = requires(IMAGES)
 LAYERS = [text_layer("base"), text_layer("top")]
 DOCKER = docker_entries((["web:1", "web:2"], LAYERS), ([], LAYERS[:1]))
 OCI = oci_entries("example.com/web:1", LAYERS)
-FOREIGN = {"digest": LAYERS[0].diff_id, "urls": ["http://169.254.169.254/"]}
+FOREIGN = {"digest": LAYERS[0].diff_id, "urls": ["http://foreign.invalid/"]}
 
 
 async def once(content: bytes) -> AsyncIterator[bytes]:
@@ -90,7 +90,7 @@ HOSTILE = {
     "docker urls": (docker_index(LayerSources={"a": FOREIGN}), "is missing"),
     "oci urls": (
         oci_index({"schemaVersion": 2, "config": FOREIGN, "layers": [FOREIGN]}),
-        "external `urls`",
+        "is missing",
     ),
     "oci digest": (
         [json_entry("index.json", {"manifests": [{"digest": "sha256:../x"}]})],
