@@ -15,9 +15,9 @@ from cluster.images.peers.manifests import find_manifest
 from cluster.images.registry import ARCHITECTURE
 from cluster.images.store import ImageStore
 from cluster.images.threads import in_thread
+from tests.fakes.peers import Neighbors
 from tests.support import manifest_variants as forms
 from tests.support.prerequisites import IMAGES, requires
-from tests.unit.images.peers.test_fetch import Neighbors
 
 pytestmark = requires(IMAGES)
 

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import platform
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -38,6 +38,7 @@ from cluster.model.errors import ConflictError, NotFoundError, UnavailableError
 from cluster.model.ids import NodeId
 from cluster.model.node import go_architecture
 from deploy.demo.registry.server import Registry
+from tests.fakes.peers import Neighbors
 from tests.fakes.registry import failure, scripted
 from tests.support.image_archives import text_layer
 from tests.support.prerequisites import IMAGES, requires
@@ -45,45 +46,6 @@ from tests.unit.images.stored_images import NAME, add, contents, now
 from tests.unit.polling import wait_until
 
 pytestmark = requires(IMAGES)
-
-
-class Neighbors:
-    """Other nodes, each named after its behavior. The honest one serves `store`."""
-
-    def __init__(self, store: ImageStore, *nodes: str) -> None:
-        self._store = store
-        self._nodes = nodes or ("honest",)
-        self.requests: list[tuple[str, str]] = []
-        self.stalled = set[str]()
-        self.errors: list[Exception] = []
-        self.granted = set[str]()
-
-    async def is_image_granted(self, image: str) -> bool:
-        return image in self.granted
-
-    async def image_sources(self, image: str) -> Sequence[NodeId]:  # noqa: ARG002
-        return list(map(NodeId, self._nodes))
-
-    @asynccontextmanager
-    async def read_blob(
-        self, source: NodeId, image: str, blob: str
-    ) -> AsyncGenerator[AsyncIterator[bytes]]:
-        self.requests.append((source, blob))
-        if self.errors:
-            raise self.errors.pop()
-        if source == "silent" or blob in self.stalled:
-            await asyncio.Event().wait()
-        with open_blob(self._store, image, blob) as file:
-            yield _chunks(source, file.read())
-
-
-async def _chunks(behavior: str, content: bytes) -> AsyncIterator[bytes]:
-    while behavior == "endless":
-        yield bytes(1 << 20)
-    while behavior == "trickling":
-        await asyncio.sleep(0.001)
-        yield b"x"
-    yield {"corrupt": content[::-1], "truncated": content[:-1]}.get(behavior, content)
 
 
 class Receiver:
