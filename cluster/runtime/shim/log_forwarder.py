@@ -23,7 +23,7 @@ import time
 
 from cluster.linux import syscalls
 from cluster.runtime.shim.config import LogForwarding, LogReceiver
-from cluster.runtime.shim.log_format import HEADER, STDERR, LogWriter
+from cluster.runtime.shim.log_format import HEADER, LINE_BYTES_MAX, STDERR, LogWriter
 
 JOURNAL = "journal"
 """The format of journald. All others are values of the option `syslog-format`."""
@@ -113,19 +113,28 @@ def messages(forwarding: LogForwarding, stream: int, time_ns: int, line: bytes) 
     """Return the messages for a line that a task wrote to `stream` at the Unix time `time_ns`."""
     _, style, facility, origin = forwarding
     severity = _ERROR if stream == STDERR else _INFO
-    line = line.rstrip(b"\r\n")
+    is_partial = len(line) == LINE_BYTES_MAX and not line.endswith(b"\n")
+    if not is_partial:
+        line = line.rstrip(b"\r\n")
     if style == JOURNAL:
-        return [b"PRIORITY=%d\n%s%s" % (severity, origin, journal_field("MESSAGE", line))]
-    seconds, microseconds = divmod(time_ns // 1000, 10**6)
+        fields = f"PRIORITY={severity}\nSYSLOG_TIMESTAMP={_rfc3339(time_ns, is_precise=True)}\n"
+        if is_partial:
+            fields += "CONTAINER_PARTIAL_MESSAGE=true\n"
+        return [fields.encode() + origin + journal_field("MESSAGE", line)]
     if style.startswith("rfc5424"):
-        fraction = f".{microseconds:06}" if style == "rfc5424micro" else ""
-        stamp = time.strftime(f"1 %Y-%m-%dT%H:%M:%S{fraction}Z", time.gmtime(seconds))
+        stamp = f"1 {_rfc3339(time_ns, is_precise=style == 'rfc5424micro')}"
     else:
-        stamp = time.strftime("%b %e %H:%M:%S", time.localtime(seconds))
+        stamp = time.strftime("%b %e %H:%M:%S", time.localtime(time_ns // 10**9))
     header = b"<%d>%s %s " % (8 * facility + severity, stamp.encode(), origin)
     text = line.decode("latin-1").translate(_CONTROL_CODES).encode("latin-1")
     size = SYSLOG_BYTES_MAX - len(header) - 1
     return [header + text[at : at + size] + b"\n" for at in range(0, len(text), size)]
+
+
+def _rfc3339(time_ns: int, *, is_precise: bool) -> str:
+    seconds, microseconds = divmod(time_ns // 1000, 10**6)
+    fraction = f".{microseconds:06}" if is_precise else ""
+    return time.strftime(f"%Y-%m-%dT%H:%M:%S{fraction}Z", time.gmtime(seconds))
 
 
 def _forward(shim: socket.socket, forwarding: LogForwarding) -> None:

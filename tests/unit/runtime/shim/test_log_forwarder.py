@@ -142,3 +142,17 @@ async def test_stalled_receiver_does_not_block_the_task(harness: Harness, tmp_pa
     # On a slow host, the notice that the receiver has timed out is dropped and counted too.
     assert received + int(notice[1]) in (count + 1, count + 2)
     await own_log(harness.runtime, task, notice[0])
+
+
+@pytest.mark.parametrize(("end", "is_partial"), [(b"\r", True), (b"\n", False)])
+def test_journal_marks_the_parts_of_a_long_line(end: bytes, is_partial: bool) -> None:
+    """Shippers join entries by this field of Docker's."""
+    line = b"x" * (LINE_BYTES_MAX - 1) + end
+    fields = dict(journal_fields(*encoded(driver("journald"), line)))
+    assert fields.get(b"CONTAINER_PARTIAL_MESSAGE") == (b"true" if is_partial else None)
+    assert fields[b"MESSAGE"] == line.removesuffix(b"\n")
+
+
+def test_journal_entry_has_the_time_of_the_output() -> None:
+    fields = dict(journal_fields(*encoded(driver("journald"), b"queued\n")))
+    assert fields[b"SYSLOG_TIMESTAMP"] == b"1970-01-02T00:00:00.000005Z"
