@@ -11,7 +11,14 @@ from typing import Annotated
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.api.backend.exposition import OPEN_METRICS, TEXT, collect, metrics_of, render
+from cluster.api.backend.exposition import (
+    OPEN_METRICS,
+    TEXT,
+    collect,
+    metrics_of,
+    prefers_openmetrics,
+    render,
+)
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.http.routes import RouteTable
 
@@ -74,9 +81,9 @@ API = metrics_of(RequestStats)
 async def metrics(backend: LocalNode, request: web.Request) -> web.Response:
     """Get the node's metrics.
 
-    Respond with all metrics, as OpenMetrics if the client accepts it, or else as text.
+    Respond with all metrics, as OpenMetrics if the client prefers it, or else as text.
     """
-    is_openmetrics = "application/openmetrics-text" in request.headers.get("Accept", "")
+    is_openmetrics = prefers_openmetrics(request.headers.get("Accept", ""))
     families = [*await backend.metrics(), *collect(API, request.app[REQUEST_STATS])]
     text, end = "", render([], is_openmetrics=is_openmetrics)
     for family in families:

@@ -5,7 +5,8 @@ creates one for each field that declares it. `collect` reads the values, and `re
 with prometheus_client, as text format 0.0.4 or as OpenMetrics 1.0. Because the definitions exist
 without running components, tests can check the documentation against them.
 
-Sources: https://prometheus.io/docs/instrumenting/exposition_formats and
+Sources: https://prometheus.io/docs/instrumenting/exposition_formats,
+https://prometheus.io/docs/instrumenting/content_negotiation and
 https://prometheus.io/docs/practices/naming.
 """
 
@@ -24,9 +25,10 @@ from prometheus_client.openmetrics import exposition as openmetrics_format
 from prometheus_client.utils import floatToGoString
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
-OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
+OPEN_METRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8; escaping=underscores"
 
 _NAME = re.compile(r"[a-z][a-z0-9_]*")
+_WEIGHT = re.compile(r"[01](\.[0-9]*)?")
 _SUFFIX = {"counter": "_total", "info": "_info"}
 
 
@@ -109,6 +111,23 @@ def collect[S](metrics: Iterable[Metric[S]], numbers: S) -> list[MetricFamily]:
     return [
         MetricFamily(m.kind, m.name, m.help, tuple(_samples(m, m.read(numbers)))) for m in metrics
     ]
+
+
+def prefers_openmetrics(accept: str) -> bool:
+    """Return whether an `Accept` header ranks OpenMetrics 1.0 at least as high as the text format.
+
+    prometheus_client's `choose_encoder` ignores the weights, and claims any requested version.
+    """
+    weights = {"application/openmetrics-text": 0.0, "text/plain": 0.0}
+    for offer in accept.lower().replace(" ", "").split(","):
+        media_type, *rest = offer.split(";")
+        parameters = dict(it.partition("=")[::2] for it in rest)
+        weight = parameters.get("q", "1")
+        is_known = media_type == "text/plain" or parameters.get("version", "1.0.0") == "1.0.0"
+        if media_type in weights and is_known and _WEIGHT.fullmatch(weight):
+            weights[media_type] = max(weights[media_type], float(weight))
+    openmetrics, text = weights.values()
+    return openmetrics > 0 and openmetrics >= text
 
 
 def render(families: Iterable[MetricFamily], *, is_openmetrics: bool = False) -> str:

@@ -69,3 +69,30 @@ async def test_scrape_succeeds_when_idle_clients_exceed_connection_limit(tmp_pat
         url = f"http://127.0.0.1:{port}/metrics"
         async with aiohttp.ClientSession() as session, session.get(url) as response:
             assert response.status == 200
+
+
+PROMETHEUS_3 = (
+    "application/openmetrics-text;version=1.0.0;escaping=allow-utf8;q=0.5,"
+    "application/openmetrics-text;version=0.0.1;q=0.4,"
+    "text/plain;version=1.0.0;escaping=allow-utf8;q=0.3,"
+    "text/plain;version=0.0.4;q=0.2,*/*;q=0.1"
+)
+TEXT = "text/plain; version=0.0.4; charset=utf-8"
+OPEN = "application/openmetrics-text; version=1.0.0; charset=utf-8; escaping=underscores"
+
+
+@pytest.mark.parametrize(
+    ("accept", "expected"),
+    [
+        (PROMETHEUS_3, OPEN),
+        ("text/plain;version=0.0.4;q=0.3,application/openmetrics-text;version=1.0.0;q=0.2", TEXT),
+        ("application/openmetrics-text;version=2.0.0,text/plain;q=0.1", TEXT),
+        ("application/vnd.google.protobuf;q=0.5, application/openmetrics-text; q=0.4", OPEN),
+        ("application/openmetrics-text;q=0", TEXT),
+        ("application/openmetrics-text;q=x;;=,", TEXT),
+    ],
+)
+async def test_format_is_the_one_that_the_scraper_prefers(outside: Caller, accept, expected):
+    async with outside.client.get("/metrics", headers={"Accept": accept}) as response:
+        assert response.headers["Content-Type"] == expected
+        assert (await response.text()).endswith("# EOF\n") == (expected == OPEN)
