@@ -29,6 +29,8 @@ _DOCKER_FILES = ("Dockerfile", "dockerfile")
 _CONTAINERFILE = "Containerfile"
 _SECRET_VARIABLE = "HIVEWIRE_BUILD_SECRET_{}"  # noqa: S105
 _DOCKER_ENDPOINT = ("DOCKER_HOST", "DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+_LOCAL_CONTEXTS = ("default", "desktop-linux", "rootless")
+"""The contexts that Docker's installers create. The last two need not have the default socket."""
 _BUILDX_SETTINGS = {
     "BUILDX_NO_DEFAULT_ATTESTATIONS": "1",  # their timestamp would give every build a new ID
     "BUILDX_GIT_INFO": "0",  # Git would run with the configuration of the project
@@ -226,12 +228,13 @@ def find_builder(name: str, cluster_host: str) -> Builder:
 
 
 def _docker_environments(cluster_host: str) -> Iterator[dict[str, str]]:
-    """Yield the user's environment, then ones that select the current and the default context."""
+    """Yield the user's environment, then ones that select the current and each local context."""
     plain = {key: value for key, value in os.environ.items() if key not in _DOCKER_ENDPOINT}
     if plain != dict(os.environ) and os.environ.get("DOCKER_HOST") != cluster_host:
         yield dict(os.environ)
     yield plain
-    yield {**plain, "DOCKER_CONTEXT": "default"}
+    for context in _LOCAL_CONTEXTS:
+        yield {**plain, "DOCKER_CONTEXT": context}
 
 
 def _ask_docker(environment: Mapping[str, str], *arguments: str) -> bytes:

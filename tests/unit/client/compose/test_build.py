@@ -128,6 +128,18 @@ def test_docker_never_builds_on_hivewire(
         find_builder("auto", "unix:///other")
 
 
+@pytest.mark.parametrize("context", ["desktop-linux", "rootless"])
+def test_engine_without_the_default_socket_is_found(context, tmp_path, monkeypatch) -> None:
+    """The user has switched to a cluster with `docker context use`."""
+    (tmp_path / "docker").touch(0o755)
+    (tmp_path / "docker").write_text(
+        f'#!/bin/sh\ncase "$DOCKER_CONTEXT" in "") echo hivewire;; {context}) echo moby;; '
+        "*) exit 1;; esac\n"
+    )
+    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path)})
+    assert find_builder("auto", "unix:///other").environment["DOCKER_CONTEXT"] == context
+
+
 @pytest.mark.parametrize(
     ("script", "expected"),
     [
