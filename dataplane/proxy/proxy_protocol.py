@@ -155,6 +155,7 @@ def _ends(
         )
     if isinstance(client, IPv6Address) and isinstance(server, IPv6Address):
         client_v4, server_v4 = client.ipv4_mapped, server.ipv4_mapped
-        if client_v4 is not None and server_v4 is not None:
+        if client_v4 is not None:
+            server_v4 = server_v4 or IPv4Address(0)  # HAProxy also maps only one of the two
             return AddressPair(str(client_v4), client_port, str(server_v4), server_port)
     return AddressPair(str(client), client_port, str(server), server_port)

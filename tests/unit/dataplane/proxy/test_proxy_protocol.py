@@ -1,6 +1,6 @@
 """PROXY protocol headers of both versions: complete, fragmented and malformed."""
 
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from random import Random
 
 import pytest
@@ -67,6 +67,12 @@ def test_ipv4_mapped_addresses_are_converted_to_ipv4() -> None:
         header = read_proxy_header_untrusted(write_proxy_header(version, mapped))
         assert header is not None
         assert header.ends == V4
+
+
+def test_ipv4_client_of_an_ipv6_destination_is_converted() -> None:
+    """HAProxy sends this after `set-src`. The client must match IPv4 entries of an allowlist."""
+    header = read_proxy_header_untrusted(b"PROXY TCP6 ::ffff:192.0.2.7 2001:db8::1 50000 443\r\n")
+    assert header.ends == AddressPair("192.0.2.7", 50000, str(ip_address(0)), 443)
 
 
 @pytest.mark.parametrize(
