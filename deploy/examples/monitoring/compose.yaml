@@ -1,6 +1,6 @@
 services:
   prometheus:
-    image: prom/prometheus:v2.53.5
+    image: prom/prometheus:v3.13.4
     # No port is published, because Prometheus has no authentication by default.
     # The image's default user, nobody, cannot open the API socket.
     user: root

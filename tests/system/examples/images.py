@@ -64,7 +64,7 @@ RECIPES: dict[str, Image | CondaImage] = {
     "adminer:4": ADMINER,
     "nginx:stable": NGINX,
     "postgres:15": POSTGRES,
-    "prom/prometheus:v2.53.5": PROMETHEUS,
+    "prom/prometheus:v3.13.4": PROMETHEUS,
     "traefik:v3.7": TRAEFIK,
 }
 """Recipes by image reference."""
