@@ -29,7 +29,7 @@ from cluster.api.admin.volume_helpers import (
     wait_until_unused,
 )
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.api.http.streaming import Write, stream, stream_written, while_connected
 from cluster.formats.engine_api.values import parse_bounded_int
@@ -225,10 +225,7 @@ async def open_sessions(backend: LocalNode, request: web.Request) -> web.StreamR
         InvalidArgumentError: If the body is not an `OpenRequest` with at least one copy.
         ConflictError: If a source cannot be copied.
     """
-    try:
-        copies = msgspec.convert(await read_body_untrusted(request), OpenRequest).copies
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid snapshot request: {error}") from error
+    copies = (await read_typed_body_untrusted(request, OpenRequest, "snapshot request")).copies
     if not copies:
         raise InvalidArgumentError("invalid snapshot request: expected at least one copy")
     table, key = _SESSIONS.of(request), request.match_info["id"]

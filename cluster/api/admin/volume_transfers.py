@@ -24,7 +24,7 @@ from cluster.api.admin.volume_helpers import (
 )
 from cluster.api.admin.volume_snapshots import Session, SnapshotRequest, start_snapshot
 from cluster.api.backend.local_node import LocalNode
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_body_untrusted, read_typed_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import (
     stream,
@@ -125,11 +125,9 @@ async def ensure_image(backend: LocalNode, request: web.Request) -> web.Response
         InvalidArgumentError: If the body is not an `ImageRequest`.
         ConflictError: If the pull fails.
     """
+    image_request = await read_typed_body_untrusted(request, ImageRequest, "image request")
     try:
-        image_request = msgspec.convert(await read_body_untrusted(request), ImageRequest)
         await while_connected(request, _obtain(backend, image_request))
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid image request: {error}") from error
     except ImageError as error:
         raise ConflictError(f"failed to pull the image: {error}") from error
     return json_response(None)
@@ -196,12 +194,7 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
         InvalidArgumentError: If the body is not valid volume metadata.
         ConflictError: If the move was aborted or has timed out.
     """
-    try:
-        volume = msgspec.convert(await read_body_untrusted(request), Volume)
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(
-            f"invalid volume metadata in the request body: {error}"
-        ) from error
+    volume = await read_typed_body_untrusted(request, Volume, "volume metadata")
     # The source is untrusted: driver options would let it mount this node's directories.
     safe = Volume(
         request.match_info["name"],

@@ -19,12 +19,11 @@ from cluster.api.diagnose.evidence import Evidence, needs_doctor, suspects
 from cluster.api.diagnose.messages import DoctorFinding, ProbeRequest, ProbeResult, Step, StepResult
 from cluster.api.diagnose.probes import run_probes
 from cluster.api.http.node_client import NodeApi
-from cluster.api.http.request import json_response, read_body_untrusted
+from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import PerServer, RouteTable
 from cluster.model.errors import (
     ClusterError,
     ConflictError,
-    InvalidArgumentError,
     NotFoundError,
     UnavailableError,
 )
@@ -67,7 +66,7 @@ async def diagnose(backend: StoreLocalAndRemote, request: web.Request) -> web.Re
         ClusterError: If the request is invalid, or the source is not running or cannot be
             probed.
     """
-    question = await _read_untrusted(request, _Question)
+    question = await read_typed_body_untrusted(request, _Question, "request body")
     target = parse_target_untrusted(question.destination)
     case = resolve_case(backend.snapshot(), question.source, target)
     report = {
@@ -87,7 +86,7 @@ async def probe(backend: StoreLocalAndRemote, request: web.Request) -> web.Respo
         NotFoundError: If the task has no network namespace on this node.
         ConflictError: If the probes cannot be run.
     """
-    probes = await _read_untrusted(request, ProbeRequest)
+    probes = await read_typed_body_untrusted(request, ProbeRequest, "request body")
     task = TaskId(request.match_info["task"])
     agent = backend.agent()
     if agent is None or (namespace := agent.local_tasks().sandbox(task)) is None:
@@ -170,10 +169,3 @@ async def _response[T](node: NodeApi, call: Awaitable[T]) -> T:
             return await call
     except TimeoutError:
         raise UnavailableError(f"node {node.name} did not finish its probes in time") from None
-
-
-async def _read_untrusted[T](request: web.Request, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(await read_body_untrusted(request), kind)
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid request body: {error}") from None

@@ -31,7 +31,7 @@ from cluster.aio.storage import StorageTimeoutError
 from cluster.aio.task_group import ungrouped
 from cluster.api.backend.interfaces import StoreAndLocal, StoreLocalAndRemote
 from cluster.api.engine.images import emit_image_event, image_reference
-from cluster.api.http.request import json_response, query_flag, read_body_untrusted
+from cluster.api.http.request import json_response, query_flag, read_typed_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import stream, while_connected
 from cluster.api.local_images.pinning import check_archive_tag, check_pullable
@@ -214,7 +214,7 @@ async def start_upload(backend: StoreLocalAndRemote, request: web.Request) -> we
         InvalidArgumentError: If a configuration is invalid or for another platform.
         UnavailableError: If the disk is nearly full, or there are too many transfers.
     """
-    configs = (await _read(request, _Start)).configs
+    configs = (await read_typed_body_untrusted(request, _Start, "image upload")).configs
     space = backend.images.space
     async with _using(await _create_staging(backend), is_last=False) as staging:
         ids = [await space.retrying_in_thread(staging.put, config) for config in configs]
@@ -252,7 +252,7 @@ async def commit_upload(backend: StoreLocalAndRemote, request: web.Request) -> w
         ConflictError: If a name that is not `Confirmed` belongs to another image of the cluster.
     """
     async with _using(await _find_upload(backend, request)) as staging:
-        commit = await _read(request, _Commit)
+        commit = await read_typed_body_untrusted(request, _Commit, "image upload")
         images = [image.staged() for image in commit.images]
         digests = await while_connected(request, _load(backend, staging, images, commit.layers))
     loaded = [{"ID": it.id, "Digest": digest} for it, digest in zip(images, digests, strict=True)]
@@ -368,13 +368,6 @@ async def _body(request: web.Request) -> AsyncIterator[bytes]:
         if not chunk:
             return
         yield chunk
-
-
-async def _read[T](request: web.Request, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(await read_body_untrusted(request), kind)
-    except msgspec.ValidationError as error:
-        raise InvalidArgumentError(f"invalid image upload: {error}") from None
 
 
 def _check_platform(request: web.Request) -> None:
