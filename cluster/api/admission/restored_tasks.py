@@ -13,8 +13,8 @@ from cluster.state.restores import completed_image
 from cluster.state.snapshot import Snapshot
 
 COMPLETED_WARNING = (
-    "it does not run, because it had completed on the restored data. To run it, use "
-    "`hivewire service update --force {}`"
+    "it does not run, because it had completed on the restored data. If it has new work, "
+    "such as migrations that are newer than the export, run `hivewire service update --force {}`"
 )
 
 
@@ -34,7 +34,8 @@ def starts_completed(spec: ServiceSpec, snapshot: Snapshot, *, follows_image: bo
     new = spec.task.image
     if old == new or (digest_of(old) and digest_of(old) == digest_of(new)):
         return True
+    # A rebuild of the same source has another digest, so that alone does not show new code.
     if follows_image or spec.labels.get(PULL_POLICY_LABEL) == "always":
-        return False
-    # Another cluster builds another digest from the same source, and another stack another name.
+        return spec.task.is_image_local and is_same_tag(old, new)
+    # Another stack builds it under another name.
     return spec.task.is_image_local or is_same_tag(old, new)

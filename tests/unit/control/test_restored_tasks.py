@@ -57,7 +57,12 @@ def test_seed_runs_if_its_file_names_another_tag(world):
 def test_migration_runs_only_for_a_new_image(world):
     assert is_skipped(world, follows_image=True)
     assert not is_skipped(world, NEW, follows_image=True)
-    assert not is_skipped(world, NEW, is_local=True, follows_image=True)
+    assert not is_skipped(world, NEW.replace(":17", ":18"), is_local=True, follows_image=True)
+    assert not is_skipped(world, NEW.replace("postgres", "copy"), is_local=True, follows_image=True)
+
+
+def test_awaited_seed_is_skipped_after_a_rebuild_of_its_tag(world):
+    assert is_skipped(world, NEW, is_local=True, follows_image=True)
 
 
 def test_completion_ends_with_its_data(world):
