@@ -6,7 +6,7 @@ See `cluster.volumes.restore_staging` for the files.
 
 import asyncio
 import errno
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
@@ -20,11 +20,11 @@ from cluster.aio.storage import Location
 from cluster.api.admin.volume_helpers import unpack_request
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.volumes import ended_tasks
-from cluster.api.http.request import json_response
+from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.bindings.host_paths import is_shared_directory, is_within
 from cluster.control.volumes.removal import VolumeRemoval
-from cluster.formats.volumes.driver import BoundDirectory, backing, check_name
+from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.tar_format import SINGLE_FILE
 from cluster.linux.free_space import check_space
 from cluster.linux.mount_table import read_mountinfo
@@ -33,7 +33,8 @@ from cluster.model.label_names import STACK_LABEL
 from cluster.model.restore import Restore, RestoredCopy, kept_name
 from cluster.model.volume import is_system_path
 from cluster.volumes import restore_staging
-from cluster.volumes.catalog import Volume, data_directory
+from cluster.volumes.catalog import Volume
+from cluster.volumes.mounts import redirected
 from cluster.volumes.path_aliases import certain_aliases_of
 
 COPIES_PATH = "/hivewire/restored-copies"
@@ -95,24 +96,30 @@ class Target(msgspec.Struct):
     stack: str = ""
     """For a volume, the stack that its labels name."""
     overlapping: tuple[str, ...] = ()
-    """The volumes and paths in the request's body that share files with `resolved_path`."""
+    """The volumes and paths of the `CheckRequest` that share files with it."""
+
+
+class CheckRequest(msgspec.Struct):
+    """The body of a check."""
+
+    others: tuple[str, ...] = ()
+    """The volume names and host paths to compare with the target."""
 
 
 @routes.post(COPIES_PATH + "/check")
 async def check(backend: LocalNode, request: web.Request) -> web.Response:
-    """Respond with the `Target`, or with the reason why it cannot be replaced.
-
-    The body is a JSON array of the volume names and host paths to compare with it.
-    """
-    try:
-        others = msgspec.json.decode(await request.read(), type=list[str])
-    except msgspec.MsgspecError as error:
-        raise InvalidArgumentError(f"invalid request body: {error}") from error
+    """Respond with the `Target`, or with the reason why it cannot be replaced."""
+    others = (await read_typed_body_untrusted(request, CheckRequest, "restore check")).others
     async with _reading(backend, request) as (copy, destination):
         describe = _check_host_path if copy.is_host_path else _check_volume
         target = await describe(backend, copy, destination)
-        if others and target.resolved_path:
-            target.overlapping = await _overlapping(backend, target.resolved_path, others)
+        if others:
+            real_paths = {it: await _real_path(backend, it) for it in others}
+            replaced = target.resolved_path or str(destination)
+            all_volumes = "" if copy.is_host_path else str(destination.parent)
+            target.overlapping = await asyncio.to_thread(
+                _overlapping, replaced, real_paths, all_volumes
+            )
     return json_response(target)
 
 
@@ -127,16 +134,26 @@ async def _check_host_path(backend: LocalNode, copy: CopyRequest, destination: P
     return await _check_path(backend, copy, location)
 
 
-async def _overlapping(backend: LocalNode, path: str, others: Sequence[str]) -> tuple[str, ...]:
-    """Return the volumes and host paths that lead to a real path, into it, or to a parent of it."""
-    mountinfo = await asyncio.to_thread(read_mountinfo)
-    aliases = certain_aliases_of(path, mountinfo)
+def _overlapping(path: str, real_paths: Mapping[str, str], all_volumes: str) -> tuple[str, ...]:
+    """Return the volumes and host paths that lead to a real path, into it, or to a parent of it.
+
+    A parent that many programs share is only a view, as monitoring and backup agents have it.
+
+    Args:
+        path: The directory that is replaced.
+        real_paths: The `_real_path` of each volume or host path.
+        all_volumes: For a volume, the directory of all volumes, which is such a view.
+    """
+    mountinfo = read_mountinfo()
+    own_names = certain_aliases_of(path, mountinfo)
+    views = certain_aliases_of(all_volumes, mountinfo) if all_volumes else []
     found = []
-    for other in others:
-        if not (real := await _real_path(backend, other)):
+    for other, real in real_paths.items():
+        if not real:
             continue
         is_view = any(is_shared_directory(it) or is_system_path(it) for it in (other, real))
-        pairs = product(aliases, certain_aliases_of(real, mountinfo))
+        is_view = is_view or any(is_within(it, real) for it in views)
+        pairs = product(own_names, certain_aliases_of(real, mountinfo))
         if any(is_within(it, own) or (is_within(own, it) and not is_view) for own, it in pairs):
             found.append(other)
     return tuple(found)
@@ -146,11 +163,11 @@ async def _real_path(backend: LocalNode, source: str) -> str:
     """Return where a volume or host path leads, or "" if this node cannot mount it."""
     store = backend.volumes
     try:
-        if not source.startswith("/"):
-            device = backing((await store.find(source)).options)
-            data = data_directory(store.docker_root.parent, source)
-            source = device.path if isinstance(device, BoundDirectory) else str(data)
-        return (await store.storage.locate(source)).path
+        if source.startswith("/"):
+            path = str(redirected(source, store.docker_root))
+        else:
+            path = await store.source_path((await store.find(source)).name, {})
+        return (await store.storage.locate(path)).path
     except NotFoundError:
         return ""
     except OSError as error:

@@ -19,7 +19,8 @@ import msgspec
 from aiohttp import web
 
 from cluster.aio.task_group import ungrouped
-from cluster.api.admin.restore_copies import CopyRequest, Target
+from cluster.aio.waiting import poll_until
+from cluster.api.admin.restore_copies import CheckRequest, CopyRequest, Target
 from cluster.api.admin.restore_images import load_image, pull_images, with_images
 from cluster.api.admin.restore_upload import Sink, StackUpload, kept_suffix
 from cluster.api.backend.interfaces import StoreAndRemote, StoreLocalAndRemote
@@ -33,6 +34,7 @@ from cluster.api.local_images.tags import read_local_names
 from cluster.control.bindings.host_paths import is_within
 from cluster.control.restores.naming import refusal
 from cluster.control.restores.plan import (
+    ForeignUse,
     RestoreOptions,
     RestorePlan,
     check_located,
@@ -40,7 +42,7 @@ from cluster.control.restores.plan import (
     foreign_use,
     plan_restore,
 )
-from cluster.control.restores.steps import LEASE_S, describe_wait
+from cluster.control.restores.steps import LEASE_S, absent_nodes, describe_wait
 from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.stack_archive import StackManifest, Stream
 from cluster.model.errors import ClusterError, ConflictError, NotFoundError, UnavailableError
@@ -56,6 +58,9 @@ logger = logging.getLogger(__name__)
 RESTORES_PATH = "/hivewire/stack-restores"
 RENEW_PERIOD_S = LEASE_S / 20
 CHECK_TIMEOUT_S = 30.0
+EARLIER_WAIT_S = 60.0
+"""The longest time for which a plan waits for an earlier restore of its stack."""
+_POLL_S = 0.2
 _CHANGED = "the stack, its nodes or other stacks' storage have changed meanwhile. Try again"
 
 routes = RouteTable()
@@ -98,10 +103,12 @@ async def show_plan(backend: StoreLocalAndRemote, request: web.Request) -> web.R
         ConflictError: If the restore would be refused.
     """
     try:
-        survey = await _survey(backend, request, await StackUpload(request).manifest())
+        manifest = await StackUpload(request).manifest()
+        await _wait_for_earlier(backend, request.query.get("stack", ""))
+        survey = await _survey(backend, request, manifest)
     except ClusterError as error:
         raise _failure(request, error) from error
-    manifest, plan = survey.manifest, survey.plan
+    plan = survey.plan
     copies = [
         {
             "Name": copy.local_name,
@@ -199,6 +206,21 @@ def _texts(request: web.Request, parameter: str) -> frozenset[str]:
         raise ConflictError(f"invalid parameter {parameter}: {error}") from error
 
 
+async def _wait_for_earlier(backend: StoreAndRemote, stack: str) -> None:
+    """Wait while an earlier restore of the stack could outdate a plan by replacing data.
+
+    One that is stuck is not awaited, because a new restore is the remedy.
+    """
+
+    def is_settled() -> bool:
+        snapshot = backend.snapshot()
+        earlier = (it for it in snapshot.restores.values() if it.stack == stack and it.is_replacing)
+        return all(it.error or absent_nodes(snapshot, it) for it in earlier)
+
+    await fresh_snapshot(backend)
+    await poll_until(is_settled, EARLIER_WAIT_S, _POLL_S)
+
+
 async def _survey(
     backend: StoreLocalAndRemote, request: web.Request, manifest: StackManifest
 ) -> _Survey:
@@ -240,7 +262,7 @@ async def _check_copy(
     path = CopyRequest("plan", copy.number, target, size_bytes=size_bytes).path("check")
     try:
         async with asyncio.timeout(CHECK_TIMEOUT_S):
-            return await node.call(path, others, Target)
+            return await node.call(path, CheckRequest(tuple(others)), Target)
     except (ConflictError, TimeoutError) as error:
         cause = str(error) or f"node {node.name} did not respond"
         raise refusal(manifest.volumes[copy.number], cause) from error
@@ -248,7 +270,7 @@ async def _check_copy(
 
 async def _check_foreign_storage(
     backend: StoreLocalAndRemote, snapshot: Snapshot, survey: _Survey
-) -> dict[int, dict[str, str]]:
+) -> dict[int, dict[str, ForeignUse]]:
     """Have the nodes compare the copies with their `foreign_storage`, and return that."""
     manifest, stack = survey.manifest, survey.options.stack
     foreign = foreign_storage(snapshot, manifest, stack, replace(survey.plan, copies=survey.copies))
@@ -256,11 +278,11 @@ async def _check_foreign_storage(
         if not (users := foreign.get(copy.number)):
             continue
         node = NodeApi(backend, snapshot.nodes[copy.node])
-        target = await _check_copy(node, manifest, copy, others=list(users))
+        target = await _check_copy(node, manifest, copy, others=sorted(users))
         if target.resolved_path != copy.resolved_path:
             raise ConflictError(_CHANGED)
         for source in sorted(users.keys() & target.overlapping):
-            storage = f"{copy.resolved_path} through {source}"
+            storage = copy.target if source == copy.target else f"{copy.target} through {source}"
             raise foreign_use(manifest.volumes[copy.number], users[source], storage, stack)
     return foreign
 
@@ -357,7 +379,8 @@ async def _commit(backend: StoreLocalAndRemote, survey: _Survey, restore: Restor
             raise ConflictError("the stack or its nodes have changed during the upload. Try again")
         located = replace(survey.plan, copies=restore.copies)
         check_located(snapshot, survey.manifest, restore.stack, located)
-        if foreign_storage(snapshot, survey.manifest, restore.stack, located) != checked:
+        foreign = foreign_storage(snapshot, survey.manifest, restore.stack, located)
+        if any(uses.keys() - checked.get(number, {}).keys() for number, uses in foreign.items()):
             raise ConflictError(_CHANGED)
         changes: list[Change] = [AdvanceRestore(restore.id, RestoreStep.COMMIT)]
         changes += with_images(snapshot, survey.plan.images, local, backend.now())

@@ -15,7 +15,7 @@ from cluster.control.bindings.host_paths import is_shared_directory, is_within
 from cluster.control.reaper import may_run_orphans
 from cluster.control.restores.naming import Destination, Names, refusal
 from cluster.control.restores.placement import NodeChoice, place
-from cluster.control.restores.steps import users_of
+from cluster.control.restores.steps import may_run, users_of
 from cluster.control.slots import exited_replicas
 from cluster.control.volumes.callers import stop_commands
 from cluster.control.volumes.exports import path_on_node
@@ -32,11 +32,12 @@ from cluster.model.node import Availability, NodeState, node_name
 from cluster.model.restore import RestoredCopy, RestorePhase
 from cluster.model.service import Service
 from cluster.model.stack.purpose import Purpose
-from cluster.model.task import Task, is_standalone
-from cluster.model.volume import VolumeBinding, is_system_path
+from cluster.model.task import Task, TaskState, is_standalone
+from cluster.model.volume import VolumeBinding, host_path, is_system_path, mounted_volumes
 from cluster.state.dependencies import depends_on_of
 from cluster.state.restores import stack_of
 from cluster.state.snapshot import Snapshot
+from cluster.state.tasks import NO_TASKS
 from cluster.state.volumes import all_bindings, bindings_of
 
 
@@ -149,33 +150,66 @@ def check_located(
         )
 
 
+@dataclass(frozen=True, slots=True)
+class ForeignUse:
+    """A service or container outside the stack that mounts a volume or host path."""
+
+    user: str
+    remedy: str = ""
+    """How to end a use that is temporary. Otherwise, the stack needs other storage."""
+
+
 def foreign_storage(
     snapshot: Snapshot, manifest: StackManifest, stack: str, plan: RestorePlan
-) -> dict[int, dict[str, str]]:
-    """Return the volumes and host paths of other stacks that a located copy must not overlap.
+) -> dict[int, dict[str, ForeignUse]]:
+    """Return the volumes and host paths of others that each copy must not overlap.
 
-    Only its node can tell where they lead.
+    Only its node can tell where they lead. A stopped user counts too, unless the data is the
+    stack's own: a stack that shares its data must still be able to recover it.
 
     Returns:
-        By the number of the copy, each volume name or path with a service that uses it.
+        By the number of the copy, each volume name or path with one of its users.
     """
-    found: dict[int, dict[str, str]] = {}
+    is_same_name = manifest.stack == stack
+    found: dict[int, dict[str, ForeignUse]] = {}
     for copy in plan.copies:
-        is_own = manifest.stack == stack and copy.number in plan.mounted
-        if copy.resolved_path and not is_own and copy.node in snapshot.nodes:
+        node = snapshot.nodes.get(copy.node)
+        if node is None:
+            continue
+        uses = found[copy.number] = {}
+        for task in snapshot.tasks.by_node.get(node.id, NO_TASKS).values():
+            is_lasting = is_standalone(task) and not is_same_name
+            if _is_outside(task, stack) and (is_lasting or may_run(task)):
+                use = ForeignUse(task.service_name, "" if is_lasting else _remedy(task))
+                sources = {
+                    *mounted_volumes(task),
+                    *(host_path(task, it) for it in task.spec.mounts),
+                }
+                uses.update((path_on_node(it, node), use) for it in sources if it)
+        if not (is_same_name and copy.number in plan.mounted):
             is_foreign = _foreign_test(snapshot, copy, manifest, stack)
-            uses = sorted(_storage_uses(snapshot, copy))
-            found[copy.number] = {source: user for source, user in uses if is_foreign(user)}
+            declared = sorted(_storage_uses(snapshot, copy))
+            uses.update((it, ForeignUse(user)) for it, user in declared if is_foreign(user))
     return found
 
 
-def foreign_use(exported: ExportedVolume, user: str, storage: str, stack: str) -> ConflictError:
-    """Return the error for a directory whose destination the service `user` has as `storage`."""
-    return refusal(
-        exported,
-        f"{user} uses {storage}, and is not part of {stack}. Deploy {stack} "
-        "with storage of its own first",
-    )
+def foreign_use(
+    exported: ExportedVolume, use: ForeignUse, storage: str, stack: str
+) -> ConflictError:
+    """Return the error for a directory whose destination another user has as `storage`."""
+    remedy = use.remedy or f"Deploy {stack} with storage of its own first"
+    return refusal(exported, f"{use.user} uses {storage}, and is not part of {stack}. {remedy}")
+
+
+def _remedy(task: Task) -> str:
+    """Return how to end a task's use of data. Stopping a container that has never run does not."""
+    is_unstarted = is_standalone(task) and task.desired_state < TaskState.RUNNING
+    return "Remove it first" if is_unstarted else "Stop it first"
+
+
+def _is_outside(task: Task, stack: str) -> bool:
+    """Return whether a restore of the stack leaves a task or container running."""
+    return is_standalone(task) or stack_of(task) != stack
 
 
 def _stack(service: Service) -> str:
@@ -250,7 +284,7 @@ def _check_owner(
         return
     is_foreign = _foreign_test(snapshot, copy, manifest, stack)
     for user in sorted(filter(is_foreign, _services_with(snapshot, copy))):
-        raise foreign_use(exported, user, path or copy.local_name, stack)
+        raise foreign_use(exported, ForeignUse(user), path or copy.local_name, stack)
 
 
 def _foreign_test(
@@ -301,9 +335,10 @@ def _storage_uses(snapshot: Snapshot, copy: RestoredCopy) -> set[tuple[str, str]
 def _check_users(snapshot: Snapshot, copies: tuple[RestoredCopy, ...], stack: str) -> None:
     """Check that the restore can stop every user of the data."""
     for task in users_of(snapshot, copies):
-        if (is_standalone(task) or stack_of(task) != stack) and not _is_silent(snapshot, task):
+        if _is_outside(task, stack) and not _is_silent(snapshot, task):
             raise ConflictError(
-                f"{task.service_name} is using the data, and is not part of {stack}. Stop it first"
+                f"{task.service_name} is using the data, and is not part of {stack}. "
+                f"{_remedy(task)}"
             )
 
 

@@ -127,7 +127,7 @@ def users_of(snapshot: Snapshot, copies: tuple[RestoredCopy, ...]) -> list[Task]
         task
         for node in sorted({node for it in copies for node in it.nodes})
         for task in snapshot.tasks.by_node.get(node, NO_TASKS).values()
-        if _may_run(task) and any(uses(task, it) for it in copies)
+        if may_run(task) and any(uses(task, it) for it in copies)
     ]
 
 
@@ -140,7 +140,7 @@ def stopping_tasks(snapshot: Snapshot, restore: Restore) -> list[Task]:
     for task in snapshot.tasks.values():
         node = snapshot.nodes.get(task.node) if task.node else None
         is_member = stack_of(task) == restore.stack and not is_standalone(task)
-        if node is None or not is_member or not _may_run(task):
+        if node is None or not is_member or not may_run(task):
             continue
         if is_live(task) or node.state is not NodeState.DOWN:
             awaited[task.id] = task
@@ -196,7 +196,8 @@ def absent_nodes(snapshot: Snapshot, restore: Restore) -> list[Node]:
     return [it for it in snapshot.nodes.values() if it.id in awaited and it.state is NodeState.DOWN]
 
 
-def _may_run(task: Task) -> bool:
+def may_run(task: Task) -> bool:
+    """Return whether a task has been given to a node, which has not reported its end."""
     return task.status.state >= TaskState.ASSIGNED and not is_ended(task.status.state)
 
 

@@ -1,7 +1,7 @@
 """The limits and timers of volumes, exports and images."""
 
 from cluster.aio import storage
-from cluster.api.admin import export_passes, exports, restore_upload, volume_helpers
+from cluster.api.admin import export_passes, exports, restore_upload, stack_restores, volume_helpers
 from cluster.client.stack.images import build, logins
 from cluster.control.restores import steps
 from cluster.control.volumes import moves
@@ -59,6 +59,11 @@ SECTIONS: Sections = {
             "Lock of a move or `volume restore` whose manager has failed",
             duration(moves.LEASE_S),
             f"It needs a leader to expire. A stack's upload has {duration(steps.LEASE_S)}.",
+        ),
+        (
+            "Wait for an earlier `stack restore`",
+            duration(stack_restores.EARLIER_WAIT_S),
+            "Then the new one takes over.",
         ),
         (
             "Wait for a dependency after `stack restore`",

@@ -55,6 +55,12 @@ def test_restore_in_a_new_cluster_is_repeated_or_completed_after_a_power_loss(wo
 
 
 @simulated
+def test_restore_waits_for_the_one_whose_client_was_just_killed(world: World) -> None:
+    restore = RestoreInNewCluster(world)
+    restore.attempt(transfer_faults.CLIENT_RESTARTS, "restore installing")
+
+
+@simulated
 def test_restore_starts_no_second_writer_beside_a_partitioned_one(world: World) -> None:
     restore = RestoreRunning(world)
     m1, w1 = SimulatedNode(world.machines["m1"]), world.machines["w1"]

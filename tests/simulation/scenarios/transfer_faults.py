@@ -253,9 +253,6 @@ class RestoreRunning(Operation):
         if result is None or result.exit_code or is_lost:
             restores = data.restores
             repeated = self.run_once()
-            # The first one may create a volume just after the new plan has shown that none exists.
-            if injection.fault == CLIENT_RESTARTS and "since the plan was shown" in repeated.stderr:
-                repeated = self.run_once()
             assert repeated.exit_code == 0, f"the repeated restore has failed: {repeated.stderr}"
         self._start()
         assert data.restores > restores, "a successful restore has had no effect"

@@ -1,4 +1,4 @@
-"""Tests that a restore under another name finds the links in the paths of other stacks."""
+"""Tests that a restore finds the other users of a directory, however they spell its path."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -6,14 +6,18 @@ from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
-from yarl import URL
+from aiohttp.test_utils import make_mocked_request
 
 from cluster.api.admin import restore_copies, stack_restores
+from cluster.control.standalone import containers
 from cluster.linux.mount_table import mount_of, read_mountinfo, read_mounts
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
-from cluster.state.changes import PutService
+from cluster.model.task import TaskState
+from cluster.state.changes import PutService, ReportStatus
+from cluster.volumes.catalog import data_directory
 from cluster.volumes.store import VolumeStore
+from tests.unit.control.container_requests import make
 from tests.unit.control.placements import run
 from tests.unit.control.restore_world import IN_SHOP, archive, three_nodes, volume
 
@@ -37,9 +41,19 @@ class Site:
         (self.root / "current").symlink_to(target)
         return str(self.root / "current")
 
-    def deploy(self, source, replicas=0):
-        self.world.handle(f"service shop_db {IN_SHOP} replicas={replicas}")
-        (service,) = self.world.snapshot.services.values()
+    def container(self, source, *, is_running):
+        create = make(mounts=(Mount(MountKind.BIND, "/0", source),))
+        for request in (create, containers.RunContainer(create.id, 0)):
+            self.world.apply(containers.decide(self.world.snapshot, "a", request, self.now()))
+            self.world.run()
+        if not is_running:
+            exited = replace(self.world.snapshot.tasks[create.id].status, state=TaskState.COMPLETE)
+            self.world.apply([ReportStatus(create.id, "a", exited)])
+
+    def deploy(self, source, replicas=0, name="shop_db"):
+        labels = IN_SHOP.replace("shop", name.partition("_")[0])
+        self.world.handle(f"service {name} {labels} replicas={replicas}")
+        (service,) = (it for it in self.world.snapshot.services.values() if it.spec.name == name)
         kind = MountKind.BIND if source.startswith("/") else MountKind.VOLUME
         task = replace(service.spec.task, mounts=(Mount(kind, "/0", source),))
         changed = replace(service, spec=replace(service.spec, task=task))
@@ -47,16 +61,16 @@ class Site:
         run(self.world, "run")
 
     async def call(self, path, value, kind):
-        body = AsyncMock(return_value=msgspec.json.encode(value))
-        request = SimpleNamespace(query=URL(path).query, read=body)
+        request = make_mocked_request("POST", path, {"Content-Type": "application/json"})
+        request.read = AsyncMock(return_value=msgspec.json.encode(value))
         return msgspec.json.decode((await restore_copies.check(self, request)).body, type=kind)
 
     async def transact(self, decide):
         return decide(self.world.snapshot)
 
-    async def survey(self):
-        manifest = archive(volume(str(self.root / "data/db"), "shop_db.1"))
-        request = SimpleNamespace(query={"stack": "staging"})
+    async def survey(self, source=None, stack="staging"):
+        manifest = archive(volume(source or str(self.root / "data/db"), "shop_db.1"))
+        request = SimpleNamespace(query={"stack": stack})
         return await stack_restores._survey(self, request, manifest)
 
 
@@ -114,6 +128,64 @@ async def test_commit_is_refused_if_the_link_appears_during_the_upload(site):
     survey = await site.survey()
     site.link("data/db")
     with pytest.raises(ConflictError, match=REFUSAL):
+        await stack_restores._commit(site, survey, record(survey))
+
+
+def spelling(site, kind, name):
+    """Return a host path that leads into a volume."""
+    data = data_directory(site.root / "node", name)
+    if kind == "link":
+        return site.link(data)
+    return f"/var/lib/docker/volumes/{name}/_data/sub" if kind == "docker" else str(data)
+
+
+@pytest.mark.parametrize("kind", ["real", "docker", "link"])
+async def test_restore_is_refused_if_another_stack_binds_the_directory_of_a_volume(site, kind):
+    site.deploy(spelling(site, kind, "staging_data"), name="blog_web")
+    with pytest.raises(ConflictError, match="blog_web uses staging_data through /"):
+        await site.survey("shop_data")
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_restore_is_refused_if_a_container_has_a_link_to_it(site, is_running):
+    site.container(site.link("data/db"), is_running=is_running)
+    with pytest.raises(ConflictError, match=r"box uses .*/data/db through .*/current"):
+        await site.survey()
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("kind", ["real", "docker", "link"])
+async def test_own_volume_is_replaced_only_while_other_users_are_stopped(site, kind, is_running):
+    site.deploy("shop_data", replicas=1)
+    site.container(spelling(site, kind, "shop_data"), is_running=is_running)
+    if is_running:
+        with pytest.raises(ConflictError, match=r"box uses shop_data through .* Stop it first"):
+            await site.survey("shop_data", "shop")
+    else:
+        assert (await site.survey("shop_data", "shop")).copies
+
+
+@pytest.mark.parametrize("source", ["shop_data", "/var/lib/docker/volumes/shop_data/_data"])
+async def test_container_that_has_never_run_must_be_removed(site, source):
+    site.deploy("shop_data", replicas=1)
+    kind = MountKind.BIND if source.startswith("/") else MountKind.VOLUME
+    create = make(mounts=(Mount(kind, "/0", source),))
+    site.world.apply(containers.decide(site.world.snapshot, "a", create, site.now()))
+    site.world.run()
+    with pytest.raises(ConflictError, match=r"not part of shop\. Remove it first"):
+        await site.survey("shop_data", "shop")
+
+
+@pytest.mark.parametrize("source", ["/", "/var/lib/docker", "/var/lib/docker/volumes", "node"])
+async def test_view_of_all_volumes_does_not_prevent_it(site, source):
+    site.container(str(site.root / source), is_running=True)
+    assert (await site.survey("shop_data")).copies
+
+
+async def test_commit_is_refused_if_a_container_starts_during_the_upload(site):
+    survey = await site.survey("shop_data")
+    site.container(spelling(site, "docker", "staging_data"), is_running=True)
+    with pytest.raises(ConflictError, match="box uses staging_data"):
         await stack_restores._commit(site, survey, record(survey))
 
 
