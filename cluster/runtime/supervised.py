@@ -439,7 +439,7 @@ class SupervisedRuntime:
                 launch.cgroups = self._cgroups.members_files(run_spec.task_id)
                 launch.has_user_namespace = needs_user_namespace(run_spec.options)
                 self._last_execs[run_spec.task_id] = (run_spec, spec), launch
-            launch.has_apparmor = await self._apparmor.ensure()
+            launch.has_apparmor = await self._apparmor.ensure_for_exec()
             async with self._pauser.entering(run_spec.task_id):
                 command = await self._launcher.enter(launch, shim, has_input=spec.has_input)
         except OSError as error:

@@ -35,8 +35,9 @@ rpm:
 overrides:
   deb:
     # The version of nftables is Debian 12's, the oldest that is tested.
-    depends: [libc6 (>= 2.28), libgcc-s1, libstdc++6, libnftables1 (>= 1.0.6), libseccomp2, iproute2, util-linux]
-    recommends: [apparmor, ca-certificates, crun, haproxy, tini, uidmap, passt]
+    # Debian's and Ubuntu's kernels enable AppArmor, so no task would start without apparmor_parser.
+    depends: [apparmor, libc6 (>= 2.28), libgcc-s1, libstdc++6, libnftables1 (>= 1.0.6), libseccomp2, iproute2, util-linux]
+    recommends: [ca-certificates, crun, haproxy, tini, uidmap, passt]
   rpm:
     depends:
       - libc.so.6(GLIBC_2.28)(64bit)
@@ -46,4 +47,5 @@ overrides:
       - libseccomp.so.2()(64bit)
       - iproute
       - util-linux
-    recommends: [ca-certificates, catatonit, crun, haproxy, passt]
+    # Only SUSE has the first two. dnf skips a recommended package that does not exist.
+    recommends: [apparmor-abstractions, apparmor-parser, ca-certificates, catatonit, crun, haproxy, passt]

@@ -161,6 +161,11 @@ CHECK_KINDS = (
             "AppArmor is enabled, but tasks run without their profile: {finding}",
         ),
         Kind(
+            "apparmor-parser-failed",
+            ERROR,
+            "tasks need their AppArmor profile to start, and it cannot be loaded: {finding}",
+        ),
+        Kind(
             "tasks-unconfined",
             WARNING,
             (

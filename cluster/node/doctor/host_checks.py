@@ -78,6 +78,8 @@ def check_apparmor(hostname: str, data_root: Path) -> list[Problem]:
         return []
     if obstacle := apparmor_profile.find_obstacle():
         return [problem("apparmor-unavailable", hostname, finding=obstacle)]
+    if error := apparmor_profile.find_parser_error():
+        return [problem("apparmor-parser-failed", hostname, finding=error)]
     unconfined: list[str] = []
     for record in sorted((data_root / TASKS_DIRECTORY).glob(f"*/{ALIVE}")):
         pid = command_pid(shim_pid(record.parent), record)

@@ -3,13 +3,15 @@
 The kernel attaches a host profile to an unconfined process by the path that it executes, also in a
 container. A process under this profile keeps it across execve instead.
 
-Invariant: if AppArmor is enabled and `find_obstacle` finds none, no task and no exec process starts
-without the profile.
+Invariant: if AppArmor `applies` and `find_obstacle` finds none, no task starts without the profile,
+and no exec process in a task that has it. Docker also refuses a container if apparmor_parser fails,
+but runs it unconfined if that program is missing. Our deb depends on it instead.
 
 Source: apparmor.d(5), apparmor_parser(8).
 """
 
 import asyncio
+import logging
 import os
 import shutil
 import subprocess
@@ -19,8 +21,11 @@ from cluster.linux.apparmor import PROFILE, profile_of
 from cluster.runtime.base import TaskRuntimeError
 from cluster.runtime.shim.layers import is_in_user_namespace
 
+logger = logging.getLogger(__name__)
+
 LOAD_TIMEOUT_S = 20.0
 _PARSER = "apparmor_parser"
+_REMEDY = "Install or reinstall the package apparmor (SUSE: apparmor-parser, apparmor-abstractions)"
 _LOADED = Path("/sys/kernel/security/apparmor/profiles")
 _TEXT = f"""\
 # Under a later ABI, each new kind of rule would deny what tasks can do today.
@@ -61,14 +66,20 @@ def applies() -> bool:
 
 
 def find_obstacle() -> str:
-    """Return why a node to which AppArmor `applies` cannot load the profile, and the remedy."""
+    """Return why a node to which AppArmor `applies` cannot manage profiles, and the remedy.
+
+    Such a node usually runs in a container. As with containerd, tasks start without the profile.
+    """
     if (own := profile_of(os.getpid())) != "unconfined":
         return f"the daemon itself runs under the profile {own!r}. Start it unconfined"
     if not os.path.exists(_LOADED):  # noqa: PTH110 - it also accepts a denied search
         return "securityfs is not mounted. Run `mount -t securityfs none /sys/kernel/security`"
-    if _parser() is None:
-        return "apparmor_parser is missing. Install the package apparmor"
     return ""
+
+
+def find_parser_error() -> str:
+    """Return why the profile cannot be compiled, and the remedy. This blocks, and loads nothing."""
+    return _run_parser("--skip-kernel-load")
 
 
 class ProfileLoader:
@@ -80,11 +91,11 @@ class ProfileLoader:
         self._loading = asyncio.Lock()
 
     async def ensure(self) -> bool:
-        """Load the profile if necessary, and return whether new processes must enter it.
+        """Load the profile if necessary, and return whether a new task must enter it.
 
         Raises:
-            TaskRuntimeError: If apparmor_parser fails.
-            OSError: If it cannot be run, or the loaded profiles cannot be listed.
+            TaskRuntimeError: If the profile is not loaded, and apparmor_parser is missing or fails.
+            OSError: If the loaded profiles cannot be listed.
         """
         if not self._applies or find_obstacle():
             return False
@@ -94,9 +105,15 @@ class ProfileLoader:
                 self._has_loaded = True
         return True
 
+    async def ensure_for_exec(self) -> bool:
+        """Like `ensure`, but return false if the profile cannot be loaded.
 
-def _parser() -> str | None:
-    return shutil.which(_PARSER, path=f"/usr/sbin:/sbin:{os.environ.get('PATH', os.defpath)}")
+        No task has the profile then. A refusal would only fail the health checks of running ones.
+        """
+        try:
+            return await self.ensure()
+        except TaskRuntimeError:
+            return False
 
 
 def _is_loaded() -> bool:
@@ -104,13 +121,26 @@ def _is_loaded() -> bool:
 
 
 def _load() -> None:
-    command = [_parser() or _PARSER, "--replace", "--skip-cache"]
-    failure = f"failed to load the AppArmor profile {PROFILE}"
+    if error := _run_parser("--replace"):
+        if not _is_loaded():
+            raise TaskRuntimeError(f"failed to load the AppArmor profile {PROFILE}: {error}")
+        logger.warning("failed to replace the AppArmor profile, which stays: error=%r", error)
+
+
+def _run_parser(action: str) -> str:
+    """Pass the profile to apparmor_parser. Return the cause of a failure with the remedy, or ""."""
+    parser = shutil.which(_PARSER, path=f"/usr/sbin:/sbin:{os.environ.get('PATH', os.defpath)}")
+    if parser is None:
+        return f"apparmor_parser is missing. {_REMEDY}"
+    command = [parser, action, "--skip-cache"]
     try:
         subprocess.run(
             command, input=_TEXT, text=True, capture_output=True, check=True, timeout=LOAD_TIMEOUT_S
         )
     except subprocess.CalledProcessError as error:
-        raise TaskRuntimeError(f"{failure}: {error.stderr.strip()}") from error
-    except subprocess.TimeoutExpired as error:
-        raise TaskRuntimeError(f"{failure}: timed out after {LOAD_TIMEOUT_S:g} s") from error
+        return f"apparmor_parser failed: {error.stderr.strip().rstrip('.')}. {_REMEDY}"
+    except subprocess.TimeoutExpired:
+        return f"apparmor_parser timed out after {LOAD_TIMEOUT_S:g} s. Check the host's load"
+    except OSError as error:
+        return f"failed to run apparmor_parser: {error}. {_REMEDY}"
+    return ""

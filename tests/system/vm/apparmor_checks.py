@@ -9,6 +9,7 @@ import signal
 import subprocess
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -189,16 +190,16 @@ async def test_profile_is_loaded_again_after_its_removal(harness: Harness, tmp_p
     assert findings(tmp_path)[0].endswith(f": {old.task_id}")
 
 
-async def test_hosts_profile_denies_the_program_without_the_parser(
+async def test_hosts_profile_denies_the_program_without_ours(
     harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """These tasks start as those of release 0.6 did."""
     with monkeypatch.context() as patch:
-        patch.setattr(apparmor_profile, "_PARSER", "missing")
+        patch.setattr(apparmor_profile, "find_obstacle", lambda: "disabled")
         assert "Permission denied" in await harness.run("directory", READ)
         old = await harness.start("directory")
-        assert "Install the package apparmor" in findings(tmp_path)[0]
     await harness.restart()
+    assert findings(tmp_path)[0].endswith(f": {old.task_id}")
     assert await harness.execute(old, f"{READ}; kill 2") == "127"
     assert (await harness.runtime.wait(old.task_id)).code == 128 + signal.SIGTERM
 
@@ -207,5 +208,7 @@ async def test_task_fails_when_the_parser_fails(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(apparmor_profile, "_TEXT", "nonsense")
+    with suppress(FileNotFoundError):
+        await asyncio.to_thread(REMOVE.write_text, PROFILE)
     with pytest.raises(TaskRuntimeError, match="failed to load the AppArmor profile"):
         await harness.start("container")

@@ -20,6 +20,7 @@ if $B grep -q system=own /proc/cmdline; then
     units=/new/run/systemd/system
     printf '[Service]\nExecStart=/bin/busybox sh /run/agent\n' >$units/agent.service
     $B ln -s ../agent.service $units/multi-user.target.wants/
+    $B ln -s /dev/null $units/apparmor.service # an emulated CPU would compile Debian's profiles
     exec $B switch_root /new /sbin/init
 fi
 $B mount -t tmpfs -o mode=755 top /top

@@ -11,7 +11,7 @@ PYTHONS = {"bookworm": "3.11", "trixie": "3.13"}
 """Python version of each Debian release on which the package is tested, oldest first."""
 MIRROR = "http://deb.debian.org/debian"
 _PACKAGES = (
-    "systemd-sysv", "busybox-static", "kmod", "libnftables1", "libseccomp2", "iproute2",
+    "systemd-sysv", "busybox-static", "kmod", "libnftables1", "libseccomp2", "iproute2", "apparmor",
 )  # fmt: skip
 
 
