@@ -31,7 +31,14 @@ def route_queries(interface: str, state: GuestState) -> None:
         return
     # The server comes last. A link that has no routing domain yet would receive all queries.
     domain = f"~{state.domain}.{SEARCH_DOMAIN}"
-    settings = (("default-route", "no"), ("domain", domain), ("dns", state.gateway))
+    settings = (
+        ("default-route", "no"),
+        # The link would inherit these from resolved.conf, and the server supports neither.
+        ("dnsovertls", "no"),
+        ("dnssec", "no"),
+        ("domain", domain),
+        ("dns", state.gateway),
+    )
     try:
         for verb, value in settings:
             command = [program, verb, interface, str(value)]
