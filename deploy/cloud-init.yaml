@@ -17,6 +17,7 @@ write_files:
       token=SWMTKN-1-REPLACE-ME
 
       set -eu
+      export NEEDRESTART_SUSPEND=1  # it would restart the host's other services
       # apt-daily and unattended-upgrades hold apt's locks in a server's first minutes.
       apt_get() {
         for _ in $(seq 180); do
@@ -35,7 +36,7 @@ write_files:
       file=/var/cache/apt/archives/hivewire.deb
       curl --fail --silent --show-error --location --proto =https --retry 5 --output $file \
         "$packages/hivewire_${version}_$(dpkg --print-architecture).deb"
-      apt_get install $file
+      apt_get install --install-recommends $file
       rm -f $file
       hivewire doctor
       # Retry while the manager boots. echo is a shell builtin, so ps does not show the token.

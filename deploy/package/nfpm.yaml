@@ -18,6 +18,7 @@ contents:
   - {src: deploy/package/hivewire-cni, dst: /usr/lib/cni/hivewire, packager: deb, file_info: {mode: 0755}}
   - {src: deploy/package/hivewire-cni, dst: /usr/libexec/cni/hivewire, packager: rpm, file_info: {mode: 0755}}
   - {src: deploy/package/hivewire-netavark, dst: /usr/libexec/netavark/hivewire, file_info: {mode: 0755}}
+  - {src: deploy/package/needrestart.conf, dst: /etc/needrestart/conf.d/hivewire.conf, type: config, packager: deb, file_info: {mode: 0644}}
   # The bundled OpenSSL trusts the host's CA certificates. Without a mode, nfpm would copy the
   # mode and the type of the link's target on the building computer.
   - {src: /etc/ssl/certs, dst: /usr/lib/hivewire/python/ssl/certs, type: symlink, file_info: {mode: 0777}}

@@ -35,7 +35,7 @@
     set -e
     had_haproxy=$(command -v haproxy || true)
     apt-get -q -y -o DPkg::Options::=--force-confold \
-      install --no-remove ./{{ hivewire_file | quote }}
+      install --no-remove --install-recommends ./{{ hivewire_file | quote }}
     # The daemon runs its own HAProxy, so the unit that Debian enables would only use memory.
     [ -n "$had_haproxy" ] || systemctl disable -q --now haproxy || true
     rm -f {{ hivewire_file | quote }}
