@@ -340,7 +340,11 @@ def _base(node: _View, desired: Base | None, *, has_egress_hook: bool) -> Base |
     addresses = {(address.index, address.address) for address in node.addresses}
     return_hops = {(it.index, it.via) for it in node.routes if it.table == names.ROUTE_TABLE}
     rules = {(rule.family, rule.mark, rule.table) for rule in node.rules}
+    # systemd-networkd deletes only the `throw` routes, because they belong to no interface.
+    destinations = {(it.table, it.destination) for it in node.routes}
     for family in node_families(desired):
+        if (names.ROUTE_TABLE, family.node_subnet(index, pool)) not in destinations:
+            return _BROKEN_BASE
         has_gateway = (bridge.index, family.pooled(gateway_address(index, pool))) in addresses
         has_ingress = (device.index, family.pooled(ingress_address(index, pool))) in addresses
         # Without the return path, replies would not go back through the node that the client used.
@@ -356,7 +360,8 @@ def _base(node: _View, desired: Base | None, *, has_egress_hook: bool) -> Base |
     has_proxy_rule = (IPV4.number, names.PROXY_MARK, names.PROXY_ROUTE_TABLE) in rules
     proxy_routes = (route for route in node.routes if route.table == names.PROXY_ROUTE_TABLE)
     has_proxy_route = any(map(_is_default, proxy_routes))
-    return desired if has_proxy_rule and has_proxy_route else _BROKEN_BASE
+    is_pool_exempt = (names.PROXY_ROUTE_TABLE, pool) in destinations
+    return desired if has_proxy_rule and has_proxy_route and is_pool_exempt else _BROKEN_BASE
 
 
 def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozenset[Peer]:
@@ -367,7 +372,11 @@ def _peers(node: _View, base: Base | None, *, has_egress_hook: bool) -> frozense
     routes = {(it.destination, it.via) for it in node.routes if it.index == device.index}
     defaults = (route for route in node.routes if _is_default(route))
     tables_with_default = {(rt.family_of(route.destination), route.table) for route in defaults}
-    return_tables = tables_with_default & {(rule.family, rule.table) for rule in node.rules}
+    own_subnets = {family.node_subnet(base.index, base.pool) for family in node_families(base)}
+    throws = (route for route in node.routes if route.destination in own_subnets)
+    tables_with_throw = {(rt.family_of(route.destination), route.table) for route in throws}
+    tables_with_rule = {(rule.family, rule.table) for rule in node.rules}
+    return_tables = tables_with_default & tables_with_throw & tables_with_rule
 
     def is_complete(index: int, mac: str, family: Family) -> bool:
         hop = family.node_hop(index, base.pool)

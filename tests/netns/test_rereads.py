@@ -22,6 +22,7 @@ from dataplane.kernel.names import TABLE, egress_table, sandbox_of
 from dataplane.kernel.netlink.channel import NETLINK_NETFILTER, NETLINK_ROUTE
 from dataplane.kernel.netns import open_socket_in, run_in_namespace
 from dataplane.kernel.rules import ingress_rules, vip_rules
+from dataplane.kernel.rules.ingress_rules import KernelFeatures
 from dataplane.plan import NodePlan
 from tests.netns.commands import shell
 from tests.netns.lab import lab
@@ -105,6 +106,32 @@ async def test_change_of_the_node_during_an_apply_is_repaired(
     async with asyncio.timeout(REREAD_S / 2):
         while shell(node, show) != before:
             await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("has_egress_hook", [True, False])
+async def test_each_throw_route_is_repaired(tmp_path: Path, *, has_egress_hook: bool) -> None:
+    """They have no interface, so systemd-networkd deletes them (`ManageForeignRoutes`)."""
+    plan = World(2, REPLICAS[:1], is_dual_stack=True).plan(1)
+    async with lab(tmp_path, nodes=1) as made:
+        node = made.nodes[1]
+        await node.kill()
+        kernel = KernelFeatures(has_egress_hook=has_egress_hook)
+        driver = KernelDriver(node.directory, node=node.namespace, kernel=kernel)
+
+        def throw_routes() -> list[str]:
+            routes = shell(node.namespace, "ip route show table all").splitlines()
+            return sorted(it for it in routes if it.startswith("throw "))
+
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(driver.close)
+            await driver.apply(plan)
+            before = throw_routes()
+            assert len(before) >= (3 if has_egress_hook else 5)
+            for route in before:
+                shell(node.namespace, f"ip route delete {route.partition(' proto')[0]}")
+                await driver.invalidate()
+                await driver.apply(plan)
+                assert throw_routes() == before
 
 
 async def test_own_changes_cause_no_read(driver: KernelDriver, tmp_path: Path) -> None:
