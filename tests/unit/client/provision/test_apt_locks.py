@@ -16,25 +16,10 @@ from cluster.client.provision.ssh import RemoteShell
 from tests.runner.files import CHECKOUT
 from tests.support.prerequisites import program, requires
 
-pytestmark = requires(program("apt-get"))
+pytestmark = [requires(program("apt-get")), pytest.mark.usefixtures("root")]
 LISTS = "var/lib/apt/lists/lock"
 LOCKS = [LISTS, "var/cache/apt/archives/lock", "var/lib/dpkg/lock-frontend", "var/lib/dpkg/lock"]
 SERVER = RemoteShell("server", ("sh", "-c", 'exec sh -c "$3"', "ssh"))
-
-
-@pytest.fixture(autouse=True)
-def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    for name in ("lib/apt/lists/partial", "cache/apt/archives/partial", "lib/dpkg/updates", "log"):
-        (tmp_path / "var" / name).mkdir(parents=True)
-    for name in ("apt.conf.d", "preferences.d", "sources.list.d"):
-        (tmp_path / "etc/apt" / name).mkdir(parents=True)
-    (tmp_path / "var/lib/dpkg/status").touch()
-    (tmp_path / "config").write_text(f'Dir "{tmp_path}"; APT::Sandbox::User "root";')
-    monkeypatch.setenv("APT_CONFIG", str(tmp_path / "config"))
-    monkeypatch.setenv("DPKG_ROOT", str(tmp_path))
-    monkeypatch.setenv("DPKG_ADMINDIR", str(tmp_path / "var/lib/dpkg"))
-    monkeypatch.setenv("DPKG_FORCE", "not-root,bad-path")
-    return tmp_path
 
 
 def hold(path: Path):

@@ -9,7 +9,6 @@ import yaml
 
 from tests.runner.files import CHECKOUT
 from tests.support.prerequisites import program, requires
-from tests.unit.client.provision.test_apt_locks import root  # noqa: F401 - a private apt
 
 pytestmark = requires(program("apt-get"), program("perl"))
 RECIPE = yaml.safe_load((CHECKOUT / "deploy/package/nfpm.yaml").read_text())
@@ -22,7 +21,7 @@ def control(name: str, more: str = "") -> str:
 
 
 @pytest.fixture
-def minimal_host(root: Path) -> Path:  # noqa: F811
+def minimal_host(root: Path) -> Path:
     """Return a directory with `hivewire.deb`. apt ignores Recommends, and only simulates."""
     stanzas = (control(it, f"Filename: {it}.deb\nSize: 1\n") for it in DEPENDS + DEB["recommends"])
     (root / "Packages").write_text("\n".join(stanzas))
