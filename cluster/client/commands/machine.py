@@ -238,7 +238,7 @@ def upgrade(
 ) -> None:
     """Install this client's version on a node, and wait until it works again.
 
-    Its tasks keep running. Upgrade one node at a time: managers first, and workers behind NAT last.
+    Its tasks keep running. Upgrade one node at a time, managers first.
     Until the last node is upgraded, --package can return a node to the previous release.
     """
     packages.check_source(package)
