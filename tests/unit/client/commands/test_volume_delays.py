@@ -73,13 +73,13 @@ async def test_expired_restore_does_not_replace_newer_data(shell: Shell, tmp_pat
         await restore(shell, "w1")
         rows.write_text("newer")
 
-    with overtaken(volume_transfers, "read_body_untrusted", repeat_and_write):
+    with overtaken(volume_transfers, "read_typed_body_untrusted", repeat_and_write):
         await volume(shell, "restore data --node w1 -f", SMALL, code=1)
     assert rows.read_text() == "newer"
 
 
 async def test_expired_move_installs_no_copy(shell: Shell, target: VolumeStore) -> None:
-    with overtaken(volume_transfers, "read_body_untrusted", partial(expire_lease, shell)):
+    with overtaken(volume_transfers, "read_typed_body_untrusted", partial(expire_lease, shell)):
         await volume(shell, "move data w1", code=1)
     assert not await target.volumes()
 
