@@ -6,7 +6,7 @@ See `cluster.volumes.restore_staging` for the files.
 
 import asyncio
 import errno
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
@@ -20,6 +20,7 @@ from cluster.aio.storage import Location
 from cluster.api.admin.volume_helpers import unpack_request
 from cluster.api.backend.local_node import LocalNode
 from cluster.api.engine.volumes import ended_tasks
+from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.bindings.host_paths import is_shared_directory, is_within
@@ -38,6 +39,7 @@ from cluster.volumes.mounts import redirected
 from cluster.volumes.path_aliases import certain_aliases_of
 
 COPIES_PATH = "/hivewire/restored-copies"
+CHECK_TIMEOUT_S = 30.0
 routes = RouteTable()
 
 
@@ -121,6 +123,18 @@ async def check(backend: LocalNode, request: web.Request) -> web.Response:
                 _overlapping, replaced, real_paths, all_volumes
             )
     return json_response(target)
+
+
+async def request_check(
+    node: NodeApi, target: str, size_bytes: int = 0, others: Iterable[str] = ()
+) -> Target:
+    """Have a node `check` a volume or host path, and raise ConflictError if it refuses or hangs."""
+    path = CopyRequest("plan", 0, target, size_bytes=size_bytes).path("check")
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_S):
+            return await node.call(path, CheckRequest(tuple(sorted(others))), Target)
+    except TimeoutError as error:
+        raise ConflictError(f"node {node.name} did not respond") from error
 
 
 async def _check_host_path(backend: LocalNode, copy: CopyRequest, destination: Path) -> Target:

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from cluster.aio.task_group import ungrouped
 from cluster.aio.waiting import poll_until
-from cluster.api.admin.restore_copies import CheckRequest, CopyRequest, Target
+from cluster.api.admin.restore_copies import CopyRequest, Target, request_check
 from cluster.api.admin.restore_images import load_image, pull_images, with_images
 from cluster.api.admin.restore_upload import Sink, StackUpload, kept_suffix
 from cluster.api.backend.interfaces import StoreAndRemote, StoreLocalAndRemote
@@ -57,7 +57,6 @@ logger = logging.getLogger(__name__)
 
 RESTORES_PATH = "/hivewire/stack-restores"
 RENEW_PERIOD_S = LEASE_S / 20
-CHECK_TIMEOUT_S = 30.0
 EARLIER_WAIT_S = 60.0
 """The longest time for which a plan waits for an earlier restore of its stack."""
 _POLL_S = 0.2
@@ -258,14 +257,10 @@ async def _check_copy(
     size_bytes: int = 0,
     others: Sequence[str] = (),
 ) -> Target:
-    target = copy.host_path or copy.local_name
-    path = CopyRequest("plan", copy.number, target, size_bytes=size_bytes).path("check")
     try:
-        async with asyncio.timeout(CHECK_TIMEOUT_S):
-            return await node.call(path, CheckRequest(tuple(others)), Target)
-    except (ConflictError, TimeoutError) as error:
-        cause = str(error) or f"node {node.name} did not respond"
-        raise refusal(manifest.volumes[copy.number], cause) from error
+        return await request_check(node, copy.host_path or copy.local_name, size_bytes, others)
+    except ConflictError as error:
+        raise refusal(manifest.volumes[copy.number], str(error)) from error
 
 
 async def _check_foreign_storage(
@@ -278,7 +273,7 @@ async def _check_foreign_storage(
         if not (users := foreign.get(copy.number)):
             continue
         node = NodeApi(backend, snapshot.nodes[copy.node])
-        target = await _check_copy(node, manifest, copy, others=sorted(users))
+        target = await _check_copy(node, manifest, copy, others=list(users))
         if target.resolved_path != copy.resolved_path:
             raise ConflictError(_CHANGED)
         for source in sorted(users.keys() & target.overlapping):

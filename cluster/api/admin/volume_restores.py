@@ -1,7 +1,7 @@
 """The `/hivewire/volume-restores` routes, with which a manager fills a volume from an export.
 
-A restore is a volume move whose data comes from the client. See
-`docs/design/volumes.md`.
+A restore is a volume move whose data comes from the client. Unlike `stack restore`, it stops no
+task, and works with nodes of the previous release. See `docs/design/volumes.md`.
 
 Invariants: nothing changes until the whole archive is verified and on the target's disk. From then
 until the rebinding, the target's copy is marked as stale, so that no replica starts with it.
@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
 from aiohttp import web
 
+from cluster.api.admin.restore_copies import request_check
 from cluster.api.admin.restore_upload import kept_suffix, read_upload
 from cluster.api.admin.volume_moves import MoveLease
 from cluster.api.admin.volume_transfers import EXPORT_PATH, STAGING_PATH
@@ -24,6 +25,7 @@ from cluster.api.http.request import fresh_snapshot, json_response
 from cluster.api.http.routes import RouteTable
 from cluster.api.http.streaming import while_connected
 from cluster.api.swarm.existing_volumes import volume_names
+from cluster.control.restores.plan import storage_in_use
 from cluster.control.volumes.moves import volume_group
 from cluster.control.volumes.restores import plan_restore
 from cluster.formats.volumes.driver import check_name
@@ -85,19 +87,21 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
                 labels = await target.decode_untrusted(body, dict[str, str])
             labels = _labels(name, labels, upload, replaced)
             lease.exported_hostnames = tuple(sorted(upload.hostnames().items()))
+            await _check_unused(backend, node, name)
             check_plan(backend.snapshot())  # a refusal at this point has changed nothing
             outcome = (
                 f"No data was lost: the volume on node {target.name} may now be named {kept_as}. "
                 "Run the restore again, because tasks may be waiting for it"
             )
             await lease.advance(MoveStep.INSTALL, check_plan)
-            path = f"{staging}/{name}?keep={kept_as}"
-            return await target.call(path, Volume(name, 0, labels), bool)
+            return await target.call(
+                f"{staging}/{name}?keep={kept_as}", Volume(name, 0, labels), bool
+            )
 
     try:
         lease = MoveLease(backend, plan_restore(backend.snapshot(), move, origin, backend.now()))
         lease.check_nodes(backend.snapshot())
-        replaced = await _existing_volume(target, name)
+        replaced = await _existing_volume(backend, node, name)
         if request.method != "POST":
             return json_response(None)
         earlier = hostnames_of_copy(backend.snapshot(), name, lease.move.source)
@@ -117,11 +121,25 @@ async def restore_volume(backend: StoreLocalAndRemote, request: web.Request) -> 
     )
 
 
-async def _existing_volume(target: NodeApi, name: str) -> Volume | None:
-    """Return the volume that a restore replaces. This fails if it has driver options."""
+async def _existing_volume(backend: StoreLocalAndRemote, node: Node, name: str) -> Volume | None:
+    """Return the volume that a restore replaces. This fails if it is in use or has options."""
+    target = NodeApi(backend, node)
+    await _check_unused(backend, node, name)
     if name not in await volume_names(target):
         return None
     return await target.get(f"{EXPORT_PATH}/{name}", Volume)
+
+
+async def _check_unused(backend: StoreLocalAndRemote, node: Node, name: str) -> None:
+    """Refuse to replace a volume that a task reaches through a host path or another name."""
+    uses = storage_in_use(backend.snapshot(), node)
+    # COMPAT(0.6): its nodes cannot compare paths.
+    if not uses or node.description.protocol_level == PREVIOUS_LEVEL:
+        return
+    target = await request_check(NodeApi(backend, node), name, others=uses)
+    for source in sorted(uses.keys() & target.overlapping):
+        use = uses[source]
+        raise ConflictError(f"{use.user} is using it through {source}. {use.remedy}")
 
 
 def _labels(

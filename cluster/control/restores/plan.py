@@ -28,7 +28,7 @@ from cluster.model.errors import ConflictError, InvalidArgumentError
 from cluster.model.ids import NodeId
 from cluster.model.label_names import STACK_LABEL
 from cluster.model.local_image import digest_of
-from cluster.model.node import Availability, NodeState, node_name
+from cluster.model.node import Availability, Node, NodeState, node_name
 from cluster.model.restore import RestoredCopy, RestorePhase
 from cluster.model.service import Service
 from cluster.model.stack.purpose import Purpose
@@ -181,16 +181,27 @@ def foreign_storage(
             is_lasting = is_standalone(task) and not is_same_name
             if _is_outside(task, stack) and (is_lasting or may_run(task)):
                 use = ForeignUse(task.service_name, "" if is_lasting else _remedy(task))
-                sources = {
-                    *mounted_volumes(task),
-                    *(host_path(task, it) for it in task.spec.mounts),
-                }
-                uses.update((path_on_node(it, node), use) for it in sources if it)
+                uses.update(dict.fromkeys(_mounted_storage(task, node), use))
         if not (is_same_name and copy.number in plan.mounted):
             is_foreign = _foreign_test(snapshot, copy, manifest, stack)
             declared = sorted(_storage_uses(snapshot, copy))
             uses.update((it, ForeignUse(user)) for it, user in declared if is_foreign(user))
     return found
+
+
+def storage_in_use(snapshot: Snapshot, node: Node) -> dict[str, ForeignUse]:
+    """Return the volumes and host paths that may be mounted on a node, each with one user."""
+    return {
+        source: ForeignUse(task.service_name, _remedy(task))
+        for task in snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
+        if may_run(task)
+        for source in _mounted_storage(task, node)
+    }
+
+
+def _mounted_storage(task: Task, node: Node) -> set[str]:
+    sources = mounted_volumes(task) | {host_path(task, it) for it in task.spec.mounts}
+    return {path_on_node(it, node) for it in sources if it}
 
 
 def foreign_use(

@@ -17,6 +17,9 @@ from cluster.api.admin.snapshot_client import SnapshotCopy
 from cluster.api.http.access import READ_ONLY
 from cluster.client.commands.backup import warn_of_other_copies
 from cluster.client.connection.api import Client
+from cluster.control.restores.steps import may_run
+from cluster.control.standalone import containers
+from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
 from cluster.model.ids import NodeId
 from cluster.model.protocol_level import LEVEL, Since
@@ -31,6 +34,7 @@ from tests.support.prerequisites import NAMESPACES, requires
 from tests.unit.client.commands.conftest import WORKER
 from tests.unit.client.commands.volume_command import volume
 from tests.unit.client.conftest import Shell
+from tests.unit.control.container_requests import make
 from tests.unit.polling import wait_until
 from tests.unit.volumes.exports import MANIFEST, SMALL, archive_of, member
 
@@ -105,6 +109,18 @@ async def test_volume_with_driver_options_is_not_replaced(
     error = (await volume(shell, "restore data --node w1 -f", SMALL, code=1)).stderr
     assert "driver options" in error
     assert "Nothing was changed" in error
+
+
+async def test_volume_whose_directory_a_container_binds_is_not_replaced(
+    shell: Shell, target: VolumeStore
+) -> None:
+    await target.create("other", {}, {})
+    create = make(mounts=(Mount(MountKind.BIND, "/x", "/var/lib/docker/volumes/other/_data"),))
+    await shell.backend.propose(containers.decide(shell.backend.snapshot(), WORKER.id, create, 0))
+    await wait_until(lambda: may_run(shell.backend.snapshot().tasks[create.id]))
+    error = (await volume(shell, "restore other --node w1 -f", SMALL, code=1)).stderr
+    assert "box is using it through /var/lib/docker/volumes/other/_data" in error
+    assert [it.name for it in await target.volumes()] == ["other"]
 
 
 async def test_restore_says_that_nothing_changed_if_the_node_disconnects_during_the_checks(
