@@ -43,6 +43,7 @@ class Builder:
 
     program: str
     environment: Mapping[str, str] = field(repr=False)
+    uses_buildx: bool = False
 
     def problems(self, build: Build, variables: Mapping[str, str]) -> Iterator[Problem]:
         """Yield the reasons why a build cannot start. `variables` are those of the project."""
@@ -118,8 +119,8 @@ class Builder:
         # The OCI format would drop HEALTHCHECK and SHELL.
         command = [self.program, "build", *([] if is_docker else ["--layers", "--format=docker"])]
         command += [f"--{name}={it}" for name, values in options.items() for it in values if it]
-        if is_docker and self.environment.get("BUILDX_BUILDER"):
-            command.append("--load")  # another driver than the Engine's keeps the image to itself
+        if self.uses_buildx:  # the user's driver or settings may keep the image from the Engine
+            command.append("--load")
         if build.no_cache:
             command.append("--no-cache")
         if build.pull:
@@ -213,11 +214,14 @@ def find_builder(name: str, cluster_host: str) -> Builder:
     candidates = BUILDERS if name == "auto" else (name,)
     installed = [program for program in candidates if shutil.which(program)]
     others = [program for program in installed if program != "docker"]
-    if "docker" in installed and (not others or _ask_docker(os.environ, "buildx", "version")):
+    has_buildx = "docker" in installed and bool(_ask_docker(os.environ, "buildx", "version"))
+    if "docker" in installed and (not others or has_buildx):
         for environment in _docker_environments(cluster_host):
             engine = _ask_docker(environment, "version", f"--format={_ENGINE_NAMES}")
             if engine and b"hivewire" not in engine and not (others and b"Podman" in engine):
-                return Builder("docker", {**environment, **_BUILDX_SETTINGS})
+                is_disabled = environment.get("DOCKER_BUILDKIT", "").lower() in ("0", "f", "false")
+                uses_buildx = has_buildx and not is_disabled and b"Podman" not in engine
+                return Builder("docker", {**environment, **_BUILDX_SETTINGS}, uses_buildx)
     if others:
         return Builder(others[0], dict(os.environ))
     reason = "docker cannot reach a Docker Engine" if installed else "no builder is installed"

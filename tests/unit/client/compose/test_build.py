@@ -169,6 +169,19 @@ def test_docker_builds_a_project_that_has_only_a_containerfile(tmp_path: Path) -
     assert "--file" not in " ".join(options("docker", build))
 
 
-def test_image_is_loaded_from_a_selected_buildx_builder() -> None:
-    builder = Builder("docker", {"BUILDX_BUILDER": "remote"})
-    assert "--load" in builder.arguments(build_of("."), "linux/arm64", Path("/t"), "t:1")
+@pytest.mark.parametrize(
+    ("script", "variables", "loads"),
+    [
+        ("echo Docker", {}, True),  # after `docker buildx install`, any builder may be in use
+        ("echo Docker", {"BUILDX_BUILDER": "remote"}, True),
+        ("echo Docker", {"DOCKER_BUILDKIT": "0"}, False),
+        ('[ "$1" = version ] && echo Docker', {}, False),
+        ("echo Podman", {}, False),
+    ],
+)
+def test_only_buildx_is_told_to_load_the_image(script, variables, loads, tmp_path, monkeypatch):
+    (tmp_path / "docker").touch(0o755)
+    (tmp_path / "docker").write_text(f"#!/bin/sh\n{script}\n")
+    monkeypatch.setattr(os, "environ", {"PATH": str(tmp_path), **variables})
+    builder = find_builder("docker", "unix:///other")
+    assert ("--load" in builder.arguments(build_of("."), "linux/arm64", Path("/t"), "t:1")) == loads
