@@ -1,6 +1,6 @@
 """The interface that every data-plane driver implements, and its result types (pure)."""
 
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
@@ -393,7 +393,7 @@ class Driver(Protocol):
         """
         ...
 
-    def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
+    def host_listeners(self, ignored: Collection[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """Return the listening sockets of the host. This blocks briefly.
 
         Args:

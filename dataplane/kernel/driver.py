@@ -619,7 +619,7 @@ class KernelDriver:
         """Return how often this driver has written a sandbox's egress policy."""
         return 0 if self._executor is None else self._executor.egress_revisions[sandbox_id]
 
-    def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
+    def host_listeners(self, ignored: Collection[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """Return the listening sockets of the host, or raise OSError."""
         return own_listeners(ignored=ignored).keys()
 

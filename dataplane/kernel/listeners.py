@@ -9,7 +9,7 @@ Source: sock_diag(7), linux/inet_diag.h.
 import contextlib
 import os
 import struct
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
 from ipaddress import ip_address
 from itertools import islice
@@ -19,10 +19,11 @@ from socket import AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP
 from dataplane.access import IPV4, IPV6
 from dataplane.driver import Listener
 from dataplane.kernel.netlink.channel import NETLINK_SOCK_DIAG, Channel, NetlinkError
-from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received
+from dataplane.kernel.netlink.codec import MalformedNetlinkError, Message, Received, attribute
 from dataplane.kernel.netns import run_in_namespace
+from dataplane.port_ranges import runs
 
-type Sockets = Container[tuple[str, int, int]]
+type Sockets = Collection[tuple[str, int, int]]
 """Values of `Listener.socket`."""
 TASK_SOCKETS_MAX = 2048
 """The most sockets of one protocol and family to read from a task, which can open millions."""
@@ -37,6 +38,11 @@ _RESPONSE = struct.Struct("=BBBB2s2x16s44xI")
 """Layout of `inet_diag_msg`: family, state, timer, retransmissions, port (big-endian), address and
 inode.
 """
+_REQ_BYTECODE = 1
+_JUMP, _PORT_AT_LEAST, _PORT_AT_MOST = 1, 2, 3
+_OPERATION = struct.Struct("=BBH")
+"""Layout of `inet_diag_bc_op`: the code, and the bytes to skip if it is true and if it is false."""
+_RANGE_FILTER_BYTES = 5 * _OPERATION.size
 _TCP_CLOSE, _TCP_LISTEN = 7, 10
 _CONNECTION_STATES = sum(1 << state for state in (1, 2, 3, 4, 5, 8, 9, 11))
 """A mask of all TCP states except TIME_WAIT, CLOSE and LISTEN. In these, data may still flow."""
@@ -177,14 +183,35 @@ def own_listeners(count_max: int | None = None, ignored: Sockets = ()) -> dict[L
     """
     found: dict[Listener, int] = {}
     for protocol, number, state in _KINDS:
-        for family in (AF_INET, AF_INET6):
-            request = Message(_SOCK_DIAG_BY_FAMILY, 0, _REQUEST.pack(family, number, 0, 1 << state))
+        for family, version in ((AF_INET, IPV4), (AF_INET6, IPV6)):
+            body = _REQUEST.pack(family, number, 0, 1 << state)
+            if ignored:
+                body += _range_filter(frozenset(ignored), protocol, version)
+            request = Message(_SOCK_DIAG_BY_FAMILY, 0, body)
             with Channel(NETLINK_SOCK_DIAG) as channel:
                 dump = channel.dump(request, must_exist=True, count_max=count_max)
             found |= read_listeners(dump, protocol, ignored)
     with contextlib.suppress(FileNotFoundError), _SCTP_ENDPOINTS.open() as lines:
         found |= read_sctp_listeners("".join(islice(lines.readlines(_SCTP_CHARS_MAX), count_max)))
     return found
+
+
+@lru_cache(maxsize=8)
+def _range_filter(ignored: frozenset[tuple[str, int, int]], protocol: str, version: int) -> bytes:
+    """Return an attribute that makes the kernel omit the long ranges among the ignored sockets.
+
+    Reading the proxy's 16,384 sockets would block the daemon for a tenth of each second. The kernel
+    reports a socket if the program reaches its end, and omits it if it jumps 4 bytes beyond.
+    """
+    ports = (port for name, port, family in ignored if (name, family) == (protocol, version))
+    ranges = [run for run in runs(ports, lambda port: (None, port)) if len(run) > 1]
+    program = b""
+    for position, run in enumerate(ranges):
+        remaining = (len(ranges) - position - 1) * _RANGE_FILTER_BYTES
+        program += _OPERATION.pack(_PORT_AT_LEAST, 8, 20) + _OPERATION.pack(0, 0, run[0])
+        program += _OPERATION.pack(_PORT_AT_MOST, 8, 12) + _OPERATION.pack(0, 0, run[-1])
+        program += _OPERATION.pack(_JUMP, 4, remaining + 8)
+    return attribute(_REQ_BYTECODE, program) if program else b""
 
 
 def read_listeners(

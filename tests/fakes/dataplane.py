@@ -6,7 +6,7 @@ fails (see `obstacles`) does not affect the others.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Container, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from ipaddress import IPv4Address
@@ -170,7 +170,7 @@ class MemoryDriver:
             key: it for key, it in found.items() if not (expected[key] and it >= {*expected[key]})
         }
 
-    def host_listeners(self, ignored: Container[tuple[str, int, int]]) -> AbstractSet[Listener]:
+    def host_listeners(self, ignored: Collection[tuple[str, int, int]]) -> AbstractSet[Listener]:
         """See `Driver.host_listeners`."""
         found = (Listener(protocol, port, IPv4Address(0)) for protocol, port in self.taken)
         return {it for it in found if it.socket not in ignored}

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.driver import Listener
+from dataplane.kernel import listeners
 from dataplane.kernel.listeners import listening_programs, own_listeners
 
 
@@ -18,6 +19,21 @@ def test_only_the_ignored_sockets_are_skipped() -> None:
     assert {("tcp", ignored, 4), ("tcp", kept, 4)} & {it.socket for it in found} == {
         ("tcp", kept, 4)
     }
+
+
+def test_kernel_omits_exactly_the_ignored_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
+    read = listeners.read_listeners
+    monkeypatch.setattr(listeners, "read_listeners", lambda dump, name, _: read(dump, name))
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        for ranges, is_listed in (
+            ([range(1, 40), range(port - 40, port), range(port + 1, port + 40)], True),
+            ([range(1, 40), range(port - 40, port + 1)], False),
+            ([range(port, port + 40), range(port + 50, port + 90)], False),
+        ):
+            ignored = {("tcp", number, 4) for each in ranges for number in each if number < 65536}
+            found = {it.socket for it in own_listeners(ignored=ignored)}
+            assert (("tcp", port, 4) in found) is is_listed
 
 
 def test_processes_are_scanned_only_when_the_sockets_change() -> None:
