@@ -38,6 +38,8 @@ class FaultKind(StrEnum):
     PORTS_DENIED = "ports-denied"
     """No problem by itself. See `cluster.state.firewall`."""
     PORT_TAKEN = "port-taken"
+    PORTS_EXCEED_FILES = "ports-exceed-file-limit"
+    PORTS_EXCEED_EPHEMERAL = "ports-exceed-ephemeral-range"
     ADDRESS_HOOK_FAILED = "address-hook-failed"
     ADDRESS_HELD = "address-held"
     """No problem by itself. With `ADDRESS_NOT_HELD`, it tells how many holders an address has."""
@@ -89,6 +91,8 @@ class FaultKind(StrEnum):
     @property
     def since(self) -> Since | None:
         """The protocol level that the managers need to understand this kind."""
+        if self in (FaultKind.PORTS_EXCEED_FILES, FaultKind.PORTS_EXCEED_EPHEMERAL):
+            return Since(4, "reports of port ranges that a node cannot serve")
         return Since(4, "reports of denied ports") if self is FaultKind.PORTS_DENIED else None
 
 

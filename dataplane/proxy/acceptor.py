@@ -233,6 +233,7 @@ class Acceptor:
         """Reset the client connections that the current restrictions of `ports` do not admit.
 
         This includes the clients of a port whose listening socket has been replaced or closed.
+        `ports` has an entry for each port of a range.
         """
         for client in list(self._connections.clients):
             target = client.table.plain or client.table.find(client.server_name)
@@ -240,7 +241,7 @@ class Acceptor:
                 continue  # it is checked when it gets a route
             if client.front is not None and client.target.route.mode is ProtocolMode.FORWARD:
                 continue  # the node that reads its requests decides
-            route, port = target.route, ports.get(client.table.port)
+            route, port = target.route, ports.get(client.table.port + client.port_offset)
             if port is not None and client.table.plain:
                 route = port.routes[0]
             if not client.is_admitted_by(route.access, self._connector.transparency):

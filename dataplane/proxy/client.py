@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
+from dataplane.listener_budget import files_max
 from dataplane.proxy.messages import (
     NO_CONFIG,
     Command,
@@ -69,7 +70,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         Raises:
             OSError: If the process fails to start.
         """
-        return cls.start_at(directory / SOCKET, [code_version(cls.package)])
+        return cls.start_at(directory / SOCKET, [cls._version()])
 
     def update(self, config: Sender[ProxyConfig], listeners: Mapping[int, socket.socket]) -> None:
         """Give the proxy the sender's configuration. Established connections are kept.
@@ -116,8 +117,13 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         self._request(ProxyRequest(Command.HANDOVER), [] if channel is None else [channel.fileno()])
 
     def is_current(self) -> bool:
-        """Return whether the running proxy has the installed code, and so needs no upgrade."""
-        return self.status().version == code_version(self.package)
+        """Return whether the running proxy has the installed code and this open file limit."""
+        return self.status().version == self._version()
+
+    @classmethod
+    def _version(cls) -> str:
+        # A proxy outlives the daemon, and would otherwise never get a raised limit.
+        return f"{code_version(cls.package)} {files_max()}"
 
     def retire(self) -> dict[int, socket.socket]:
         """Make the proxy exit after its last connection, and return its listening sockets by port.

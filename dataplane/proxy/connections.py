@@ -24,7 +24,13 @@ from dataplane.proxy.http1_responses import BAD_GATEWAY
 from dataplane.proxy.http2 import Http2Session
 from dataplane.proxy.messages import Failure
 from dataplane.proxy.proxy_protocol import AddressPair
-from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyRoute, TproxyConfig
+from dataplane.proxy.routes import (
+    ProtocolMode,
+    ProxyBackend,
+    ProxyRoute,
+    TproxyConfig,
+    protocol_and_port,
+)
 from dataplane.proxy.table import RouteTable, Target
 from dataplane.proxy.tls import TlsStream
 from dataplane.sidecar.shares import Shares
@@ -161,6 +167,14 @@ class Connection:
             self.sock.getsockname(),
         )
         return AddressPair(client, client_port, server, server_port)
+
+    @property
+    def port_offset(self) -> int:
+        """The position in its range of the port that a client connected to."""
+        if not self.table.has_range:
+            return 0
+        local_port: int = self.sock.getsockname()[1]
+        return local_port - protocol_and_port(self.table.port)[1]
 
     @property
     def visitor_ends(self) -> AddressPair:

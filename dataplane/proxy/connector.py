@@ -147,7 +147,7 @@ class Connector:
         replica = self._add_peer(client, sock)
         replica.candidates = candidates
         first = candidates[0]
-        error = sock.connect_ex((str(first.address), first.port))
+        error = sock.connect_ex((str(first.address), first.port + client.port_offset))
         if error not in (0, errno.EINPROGRESS):
             self.fail_over(replica, client, error)
             return

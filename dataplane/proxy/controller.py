@@ -17,10 +17,13 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import batched, islice
 from pathlib import Path
 from random import SystemRandom
 
+from dataplane.listener_budget import ListenerBudget, Shortage
 from dataplane.memo import Memo
+from dataplane.port_ranges import format_range
 from dataplane.proxy.client import LOG, SOCKET, ProxyClient
 from dataplane.proxy.messages import NO_CONFIG, RouteStats, encode_config
 from dataplane.proxy.routes import (
@@ -33,15 +36,19 @@ from dataplane.proxy.routes import (
     ProxyPort,
     ProxyRoute,
     TproxyConfig,
+    protocol_and_port,
     socket_of,
 )
 from dataplane.proxy.sockets import has_ipv6, is_wanted, listen
 from dataplane.proxy.standby import PORTS_MAX, Standby
 from dataplane.proxy.workers.launcher import Configure, InNamespace, Launcher
 from dataplane.sidecar.controller import SidecarController
+from dataplane.sidecar.ipc import DESCRIPTORS_MAX
 from dataplane.sidecar.sync import Sender
 
 logger = logging.getLogger(__name__)
+
+ERRORS_LOGGED_MAX = 16
 
 type _DesiredState = tuple[Sequence[ProxyPort], Mapping[str, Credential], TproxyConfig | None, bool]
 
@@ -74,6 +81,8 @@ class ProxyController(SidecarController):
         """Number of the proxy's processes at the last check."""
         self._unavailable: frozenset[int] = frozenset()
         """Ports that could not be bound, usually because another program uses them."""
+        self.refused: dict[str, Shortage] = {}
+        """The ports and ranges, such as `5000-5099/udp`, that exceed the `ListenerBudget`."""
         self._held: frozenset[int] = frozenset()
         """Ports that the proxy listens on."""
         self._desired: _DesiredState = ((), {}, None, False)
@@ -125,7 +134,7 @@ class ProxyController(SidecarController):
             OSError: If the proxy cannot be started or does not reply.
         """
         usable = [port for port in ports if not port.port & V6 or has_ipv6()]
-        self._desired = usable, credentials, transparency, keeps_hostnames
+        self._desired = self._within_budget(usable), credentials, transparency, keeps_hostnames
         self._handover = handover
         await self._execute(self._reconcile)
         return self._held
@@ -147,6 +156,28 @@ class ProxyController(SidecarController):
         except OSError as error:
             logger.warning("failed to read the HTTPS proxy's counters: error=%s", error)
             return ()
+
+    def _within_budget(self, ports: Sequence[ProxyPort]) -> list[ProxyPort]:
+        """Turn off the ports that do not fit, and record them in `refused`.
+
+        Hostnames and single ports come first, then the ranges that are served, then the shortest.
+        """
+
+        def rank(port: ProxyPort) -> tuple[bool, bool, bool, int, int]:
+            is_plain = any(it.mode is ProtocolMode.PLAIN for it in port.routes)
+            is_new = self._held.isdisjoint(port.numbers)
+            return is_plain, port.count > 1, is_new, port.count, port.port
+
+        budget = ListenerBudget()
+        fitting = {port.port: port for port in ports}
+        refused: dict[str, Shortage] = {}
+        for port in sorted((it for it in ports if it.is_listening), key=rank):
+            protocol, first = protocol_and_port(port.port)
+            if shortage := budget.take(protocol, first, port.count):
+                refused[f"{format_range(first, port.count)}/{protocol}"] = shortage
+                fitting[port.port] = replace(port, is_listening=False)
+        self.refused = refused
+        return list(fitting.values())
 
     def _stats(self) -> tuple[RouteStats, ...]:
         found = ProxyClient.find(self._directory)
@@ -219,7 +250,7 @@ class ProxyController(SidecarController):
                 self._awaits_client = False
                 held = self._update_proxy(listeners, opened, unavailable)
         if unavailable.keys() - self._unavailable:
-            errors = {_name(port): error for port, error in unavailable.items()}
+            errors = {_name(it): unavailable[it] for it in islice(unavailable, ERRORS_LOGGED_MAX)}
             logger.warning("failed to bind ports for the HTTPS proxy, retrying: errors=%s", errors)
         self._unavailable = frozenset(unavailable)
         return held
@@ -227,7 +258,7 @@ class ProxyController(SidecarController):
     def _can_stand_by(self) -> bool:
         """Return whether only IPv6 clients need the proxy, and no running proxy has had one."""
         ports, _, _, keeps_hostnames = self._desired
-        numbers = [port.port for port in ports if port.is_listening]
+        numbers = [number for port in ports if port.is_listening for number in port.numbers]
         if len(numbers) > PORTS_MAX or not all(number & V6 for number in numbers):
             return False
         if (found := ProxyClient.find(self._directory)) is None:
@@ -238,46 +269,39 @@ class ProxyController(SidecarController):
     def _stand_by(
         self, listeners: dict[int, socket.socket], opened: ExitStack, unavailable: dict[int, str]
     ) -> frozenset[int]:
-        desired = {port.port: port for port in self._desired[0]}
+        desired = {number: port for port in self._desired[0] for number in port.numbers}
         self._workers.configure(self._configure)  # a retired proxy may still have connections
         for number in [it for it in listeners if not is_wanted(listeners[it], desired.get(it))]:
             listeners.pop(number).close()
-        listeners |= self._bind(listeners.keys(), opened, unavailable)
+        listeners |= _bind(self._missing(listeners.keys()), opened, unavailable)
         self._standby.hold(listeners)
         return self._standby.ports
 
     def _update_proxy(
         self, listeners: dict[int, socket.socket], opened: ExitStack, unavailable: dict[int, str]
     ) -> frozenset[int]:
-        ports, _, _, keeps_hostnames = self._desired
+        _, _, _, keeps_hostnames = self._desired
         self._workers.configure(self._configure)  # before they get connections for a new port
         proxy = opened.enter_context(ProxyClient.find(self._directory) or self._start())
-        held = proxy.ports().union(listeners)
-        # The proxy closes a socket whose address has changed. The second round replaces it.
-        for _ in range(2):
-            listeners |= self._bind(held, opened, unavailable)
-            self._configure(proxy, listeners)
-            while listeners:
-                listeners.popitem()[1].close()
-            held = proxy.ports()
-            if not _missing(ports, held | unavailable.keys()):
-                break
+        # This also closes the sockets whose address has changed, which are replaced below.
+        self._configure(proxy, listeners)
+        while listeners:
+            listeners.popitem()[1].close()
+        # The daemon has few descriptors to spare, so it holds only one message's worth at a time.
+        for batch in batched(self._missing(proxy.ports()), DESCRIPTORS_MAX, strict=False):
+            with ExitStack() as bound:
+                if sockets := _bind(batch, bound, unavailable):
+                    proxy.update(self._sender, sockets)
+        held = proxy.ports()
         self._is_served = True
         self._configure_worker = None if keeps_hostnames else self._configure
         self.processes = self._workers.scale(proxy, self._configure_worker)
         return held
 
-    def _bind(
-        self, held: AbstractSet[int], opened: ExitStack, unavailable: dict[int, str]
-    ) -> dict[int, socket.socket]:
-        """Open the desired ports that are not held, and add each failure to `unavailable`."""
-        listeners: dict[int, socket.socket] = {}
-        for port in _missing(self._desired[0], held | unavailable.keys()):
-            try:
-                listeners[port.port] = opened.enter_context(listen(port))
-            except OSError as error:
-                unavailable[port.port] = str(error)
-        return listeners
+    def _missing(self, held: AbstractSet[int]) -> list[tuple[int, ProxyPort]]:
+        """Return the number of each desired port that is not held, with its configuration."""
+        ports = (port for port in self._desired[0] if port.is_listening)
+        return [(number, port) for port in ports for number in port.numbers if number not in held]
 
     def _configure(self, process: ProxyClient, sockets: Mapping[int, socket.socket] = {}) -> None:
         routes = (route for port in self._desired[0] for route in port.routes)
@@ -328,8 +352,17 @@ class ProxyController(SidecarController):
         return {port: opened.enter_context(it) for port, it in listeners.items()}
 
 
-def _missing(ports: Sequence[ProxyPort], known: AbstractSet[int]) -> list[ProxyPort]:
-    return [port for port in ports if port.is_listening and port.port not in known]
+def _bind(
+    ports: Sequence[tuple[int, ProxyPort]], opened: ExitStack, unavailable: dict[int, str]
+) -> dict[int, socket.socket]:
+    """Open a socket for each port, and add each failure to `unavailable`."""
+    listeners: dict[int, socket.socket] = {}
+    for number, port in ports:
+        try:
+            listeners[number] = opened.enter_context(listen(port, number - port.port))
+        except OSError as error:
+            unavailable[number] = str(error)
+    return listeners
 
 
 def _name(port: int) -> str:

@@ -12,10 +12,11 @@ time per round as all TCP connections, so a flood of datagrams cannot starve tho
 import select
 import socket
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
-from ipaddress import ip_address
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import IPv4Address, ip_address
 from time import monotonic
 
+from dataplane.access import OPEN
 from dataplane.proxy.messages import Failure, RouteStats
 from dataplane.proxy.routes import ProxyBackend, ProxyPort, ProxyRoute, TproxyConfig
 from dataplane.proxy.scheduler import ROUND_S
@@ -40,19 +41,22 @@ _BYTES_MAX = 1 << 16
 
 type _Client = tuple[str, int]
 """A client's IP address and port. For IPv6, the flow label and the scope follow."""
+type _Replica = tuple[IPv4Address, int]
 
 
 class _Flow:
     """One client's UDP flow, with the socket that is connected to its replica."""
 
-    __slots__ = ("active_at", "backend", "client", "local", "port", "sock", "source")
+    __slots__ = ("access", "active_at", "address", "client", "local", "port", "sock", "source")
 
     def __init__(
-        self, port: int, client: _Client, local: bytes, backend: ProxyBackend, sock: socket.socket
+        self, port: int, client: _Client, local: bytes, address: _Replica, sock: socket.socket
     ) -> None:
         self.port = port
         self.client = client
-        self.backend = backend
+        self.address = address
+        self.access = OPEN
+        """The restrictions that the client has last passed."""
         self.sock = sock
         self.local = local
         """The packed address of the node that the client sends to."""
@@ -63,16 +67,17 @@ class _Flow:
 class UdpRelay:
     """Relays all published UDP ports of a node."""
 
-    def __init__(self, flows_max: int, rotation: int) -> None:
+    def __init__(self, rotation: int) -> None:
         """Initialize a relay without ports. Each new `Target` gets `rotation`."""
         self._rotation = rotation
         self._epoll = select.epoll()
-        self._flows_max = flows_max
+        self._flows_max = 0
         self.transparency: TproxyConfig | None = None
         """Selects the clients whose source address is preserved, or None for no clients."""
         self._listeners: dict[int, socket.socket] = {}
         self._targets: dict[int, Target] = {}
-        """Like `_listeners`, keyed by port."""
+        """By port. A range has one, under its first port."""
+        self._desired: Mapping[int, ProxyPort] = {}
         self._ports: dict[int, int] = {}
         """The port of each listener, by descriptor."""
         self._flows: OrderedDict[tuple[int, _Client, bytes], _Flow] = OrderedDict()
@@ -97,27 +102,37 @@ class UdpRelay:
         self._listeners[port], self._ports[listener.fileno()] = listener, port
         self._epoll.register(listener.fileno(), select.EPOLLIN)
 
-    def apply(self, ports: Iterable[ProxyPort]) -> None:
-        """Update the ports' routes, and close the flows that they deny or whose replica is gone."""
-        stricter: set[int] = set()
-        for port in ports:
+    def apply(
+        self, ports: Mapping[int, ProxyPort], served: Iterable[ProxyPort], flows_max: int
+    ) -> None:
+        """Update the routes, and close the flows that they deny or whose replica is gone.
+
+        Args:
+            ports: The configuration of each listener, by port.
+            served: The ports and ranges that have a listener.
+            flows_max: The new limit. Flows above it are closed.
+        """
+        self._desired = ports
+        known, self._targets = self._targets, {}
+        for port in served:
             (route,) = port.routes
-            target = self._targets.get(port.port) or Target(route, self._rotation)
-            self._targets[port.port] = target
-            if route is not target.route and not route.access.covers(target.route.access):
-                stricter.add(port.port)
+            target = self._targets[port.port] = known.get(port.port) or Target(
+                route, self._rotation
+            )
             target.route = route
         for flow in list(self._flows.values()):
-            route = self._targets[flow.port].route
-            is_denied = flow.port in stricter and not _admits(route, flow.client, flow.local)
-            if is_denied or flow.backend not in route.backends:
+            route = self._target(flow.port).route
+            is_denied = route.access != flow.access and not _admits(route, flow.client, flow.local)
+            flow.access = route.access
+            if is_denied or self._backend(flow) not in route.backends:
                 self._end(flow)
+        self._flows_max = flows_max
+        self._evict_above(flows_max)
 
     def close_ports(self, ports: Iterable[int]) -> None:
         """Close the sockets of these ports, and all their flows."""
         for port in ports:
             listener = self._listeners.pop(port)
-            self._targets.pop(port, None)
             del self._ports[listener.fileno()]
             self._epoll.unregister(listener.fileno())
             listener.close()
@@ -190,7 +205,7 @@ class UdpRelay:
 
     def _begin(self, port: int, client: _Client, local: bytes) -> _Flow | None:
         """Create a flow to the next replica, or return None if that is not possible."""
-        target = self._targets[port]
+        target = self._target(port)
         if not local:
             return None
         if not _admits(target.route, client, local):
@@ -200,11 +215,9 @@ class UdpRelay:
         if not candidates:
             target.failures[Failure.NO_REPLICA] += 1
             return None
-        if len(self._flows) >= self._flows_max:
-            victim = self._shares.victim()
-            self._targets[victim.port].failures[Failure.TOO_MANY] += 1
-            self._end(victim)
+        self._evict_above(self._flows_max - 1)
         backend = candidates[0]
+        backend_port = backend.port + port - self._desired[port].port
         try:
             sock = open_to_replica(socket.SOCK_DGRAM)
         except OSError:  # out of descriptors
@@ -213,17 +226,32 @@ class UdpRelay:
         if self.transparency is not None:
             bind_to_client_address(sock, client[0], self.transparency)
         try:
-            sock.connect((str(backend.address), backend.port))
+            sock.connect((str(backend.address), backend_port))
         except OSError:  # no route to the replica
             sock.close()
             target.eject(backend, monotonic())
             return None
         target.connections += 1
-        flow = _Flow(port, client, local, backend, sock)
+        flow = _Flow(port, client, local, (backend.address, backend_port), sock)
+        flow.access = target.route.access
         self._flows[port, client, local] = self._by_fd[sock.fileno()] = flow
         self._shares.add(flow, holder_of(client[0]))
         self._epoll.register(sock.fileno(), select.EPOLLIN)
         return flow
+
+    def _target(self, port: int) -> Target:
+        return self._targets[self._desired[port].port]
+
+    def _backend(self, flow: _Flow) -> ProxyBackend:
+        """Return a flow's replica as its route lists it, which is for the first port of a range."""
+        address, port = flow.address
+        return ProxyBackend(address, port - (flow.port - self._desired[flow.port].port))
+
+    def _evict_above(self, count: int) -> None:
+        while len(self._flows) > count:
+            victim = self._shares.victim()
+            self._target(victim.port).failures[Failure.TOO_MANY] += 1
+            self._end(victim)
 
     def _touch(self, flow: _Flow) -> None:
         flow.active_at = monotonic()
@@ -232,9 +260,9 @@ class UdpRelay:
 
     def _fail(self, flow: _Flow) -> None:
         """Eject an unreachable replica and close the flow, so that the client gets another."""
-        target = self._targets[flow.port]
+        target = self._target(flow.port)
         target.failures[Failure.PASSED_OVER] += 1
-        target.eject(flow.backend, monotonic())
+        target.eject(self._backend(flow), monotonic())
         self._end(flow)
 
     def _end(self, flow: _Flow) -> None:

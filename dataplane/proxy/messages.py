@@ -208,6 +208,7 @@ def _plain_port(old: ProxyPort | None, port: ProxyPort) -> dict[str, object]:
         "address": port.address,
         "is_listening": port.is_listening,
         "trusted_proxies": port.trusted_proxies,
+        "count": port.count,
     }
 
 
@@ -251,6 +252,7 @@ def _port(old: ProxyPort | None, plain: Any) -> ProxyPort:  # noqa: ANN401  (par
         plain["address"],
         plain["is_listening"],
         tuple(plain.get("trusted_proxies", ())),
+        plain.get("count", 1),
     )
 
 

@@ -56,7 +56,10 @@ class Proxy:
         """Number of descriptors kept free for connections that are moving between processes."""
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._descriptors = descriptors - DESCRIPTORS_SPARE
-        self._flows_max = min(FLOWS_MAX, descriptors // 2)
+        self._descriptors_free = self._descriptors
+        """Those that the listeners leave for clients and flows, once all have arrived."""
+        self._desired: dict[int, ProxyPort] = {}
+        """The ports of the latest `apply`, with an entry for each port of a range."""
         self._connections = Connections()
         self._scheduler = Scheduler(self._connections)
         self._contexts = TlsContexts()
@@ -65,11 +68,11 @@ class Proxy:
         self._acceptor = Acceptor(
             self._connections, self._contexts, self._connector, self._relay, self._scheduler
         )
-        self._datagrams = UdpRelay(self._flows_max, rotation)
+        self._datagrams = UdpRelay(rotation)
         self._connections.epoll.register(self._datagrams.fileno(), IN)
         self._listeners: dict[int, socket.socket] = {}
         self._tables: dict[int, RouteTable] = {}
-        """Keyed by port, like `_listeners`. A worker has tables but no listeners."""
+        """By port, or by the first port of a range. A worker has tables but no listeners."""
         self._ports: dict[int, int] = {}
         """The port of each listener, by descriptor."""
         self._route_credentials: set[tuple[str, str, str]] = set()
@@ -139,17 +142,16 @@ class Proxy:
         if not keeps_hostnames:
             self._contexts.set_credentials(credentials)
         self._connector.transparency = self._datagrams.transparency = transparency
-        desired = {port.port: port for port in ports}
+        previous = self._desired
+        desired = self._desired = {number: port for port in ports for number in port.numbers}
         kept = {port for port, it in self._tables.items() if keeps_hostnames and it.plain is None}
-        tables = self._tables
         hostnames = self._hostnames()
-        kept_open = kept | {
-            port.port for port in ports if port.port in tables and tables[port.port].applied is port
-        }
         self._close(
             port
             for port, listener in {**self._listeners, **self._datagrams.listeners}.items()
-            if port not in kept_open and not is_wanted(listener, desired.get(port))
+            if port not in kept
+            and (port not in desired or desired[port] is not previous.get(port))
+            and not is_wanted(listener, desired.get(port))
         )
         held = self.ports
         for port, listener in listeners.items():
@@ -157,16 +159,7 @@ class Proxy:
                 self._listen(port, listener)
             else:
                 listener.close()
-        if self._is_worker:
-            served = kept | {it.port for it in ports if it.is_listening and not it.port & UDP}
-            self._tables = {
-                port: self._tables.get(port) or RouteTable(self._rotation) for port in served
-            }
-        for port, table in self._tables.items():
-            if port in desired and table.applied is not desired[port]:
-                table.apply(desired[port])
-        self._acceptor.front_ends.apply(self._tables.values())
-        self._datagrams.apply(desired[port] for port in self._datagrams.listeners)
+        self._apply_routes(ports, kept)
         routes = [(port.port, route) for port in ports for route in port.routes]
         restrictions = {
             (port, route.name, route.access) for port, route in routes if route.access.is_restricted
@@ -219,7 +212,7 @@ class Proxy:
             port: The `ProxyPort.port` that it connected to.
             is_full: Evict one client, because all processes together have `CLIENTS_MAX`.
         """
-        table = self._tables.get(port)
+        table = self._tables.get(self._desired[port].port if port in self._desired else port)
         if table is None:  # the port has just been removed
             sock.close()
             return
@@ -273,9 +266,7 @@ class Proxy:
 
         Like a worker, the proxy keeps its routes, and `apply` still changes them.
         """
-        tables = dict(self._tables)
         self._close(sorted(self.ports)[kept_max:])
-        self._tables = tables
         self._is_worker = True
 
     def close(self) -> None:
@@ -285,6 +276,26 @@ class Proxy:
         self._datagrams.close()
         self.set_handover(None)
 
+    def _apply_routes(self, ports: Sequence[ProxyPort], kept: set[int]) -> None:
+        """Give each port or range that is served its routes, and leave the tables in `kept`."""
+        held = self.ports
+        bound = [it for it in ports if not held.isdisjoint(it.numbers)]
+        served = [it for it in ports if it.is_listening] if self._is_worker else bound
+        planned = 0 if self._is_worker else sum(it.count for it in ports if it.is_listening)
+        self._descriptors_free = self._descriptors - planned - len(kept)
+        self._tables = {
+            port: self._tables.get(port) or RouteTable(self._rotation)
+            for port in (*kept, *(it.port for it in served if not it.port & UDP))
+        }
+        for port in ports:
+            table = self._tables.get(port.port)
+            if table is not None and table.applied is not port:
+                table.apply(port)
+        self._acceptor.front_ends.apply(self._tables.values())
+        self._datagrams.apply(
+            self._desired, [it for it in bound if it.port & UDP], self._flows_max()
+        )
+
     def _accept(self, port: int) -> None:
         for _ in range(ACCEPTS_MAX):
             try:
@@ -293,11 +304,14 @@ class Proxy:
                 return
             self.dispatch(sock, port)
 
+    def _flows_max(self) -> int:
+        return max(1, min(FLOWS_MAX, self._descriptors_free // 2))
+
     def _clients_max(self) -> int:
         """Return the client limit, which reserves a descriptor for each client's replica."""
-        free = self._descriptors - self.descriptors_reserved - len(self._listeners)
-        if udp_ports := len(self._datagrams.listeners):
-            free -= udp_ports + self._flows_max
+        free = self._descriptors_free - self.descriptors_reserved
+        if self._datagrams.listeners:
+            free -= self._flows_max()
         return min(CLIENTS_MAX, free // 2)
 
     def _handle(self, connection: Connection, events: int) -> None:
@@ -375,7 +389,7 @@ class Proxy:
             return
         listener.setblocking(False)
         set_tcp_options(listener)
-        self._listeners[port], self._tables[port] = listener, RouteTable(self._rotation)
+        self._listeners[port] = listener
         self._ports[listener.fileno()] = port
         self._connections.epoll.register(listener.fileno(), IN)
 
@@ -384,6 +398,6 @@ class Proxy:
         self._datagrams.close_ports(port for port in closed if port & UDP)
         for port in closed & self._listeners.keys():
             listener = self._listeners.pop(port)
-            del self._tables[port], self._ports[listener.fileno()]
+            del self._ports[listener.fileno()]
             self._connections.epoll.unregister(listener.fileno())
             listener.close()

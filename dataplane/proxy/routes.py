@@ -109,7 +109,7 @@ class ProxyRoute:
     - `*.example.com` matches one additional label.
     - The empty name matches all other hostnames, and clients without SNI.
     - `acme-tls/1 app.example.com` matches TLS-ALPN-01 challenges for that hostname.
-    - `:8080/udp` names the only route of a PLAIN port.
+    - `:8080/udp` or `:5000-5099/udp` names the only route of a PLAIN port.
     """
     backends: tuple[ProxyBackend, ...]
     """Backends in sorted order."""
@@ -161,6 +161,16 @@ class ProxyPort:
     """False if the port admits no client of this family. Its open connections are then closed."""
     trusted_proxies: tuple[str, ...] = ()
     """CIDRs of the HTTP proxies whose `X-Forwarded-For` counts. Equal on ports 443 and 80."""
+    count: int = 1
+    """The length of a range of PLAIN ports, which share the route and its counters.
+
+    The route's backends are those of the first port. Port `port + n` leads to their port plus n.
+    """
+
+    @property
+    def numbers(self) -> range:
+        """The values of `port` that the range consists of."""
+        return range(self.port, self.port + self.count)
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,10 +54,14 @@ def has_ipv6() -> bool:
     return True
 
 
-def listen(port: ProxyPort) -> socket.socket:
+def listen(port: ProxyPort, offset: int = 0) -> socket.socket:
     """Return a listening TCP socket or a bound UDP socket, or raise OSError.
 
     It has all its options, because clients may arrive before the proxy has the socket.
+
+    Args:
+        port: The port or range.
+        offset: The position in the range.
     """
     kind = socket.SOCK_DGRAM if port.port & UDP else socket.SOCK_STREAM
     listener = socket.socket(socket.AF_INET6 if port.port & V6 else socket.AF_INET, kind)
@@ -71,7 +75,8 @@ def listen(port: ProxyPort) -> socket.socket:
             request_packet_info(listener)
         # The address may belong to another node, or arrive later, as a floating address does.
         listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
-        listener.bind((port.address or wildcard(port.port), protocol_and_port(port.port)[1]))
+        _, number = protocol_and_port(port.port + offset)
+        listener.bind((port.address or wildcard(port.port), number))
         if kind is socket.SOCK_STREAM:
             listener.listen(BACKLOG)
     except OSError:

@@ -148,6 +148,7 @@ class RouteTable:
         "_targets",
         "applied",
         "balancers",
+        "has_range",
         "has_redirects",
         "key_authorizations",
         "plain",
@@ -165,6 +166,8 @@ class RouteTable:
         self._targets: dict[str, Target] = {}
         self.unrouted = Target(ProxyRoute("", (), ProtocolMode.BYTES))
         """Placeholder target for clients that have no route yet."""
+        self.has_range = False
+        """Whether clients may have connected to a later port than `port`. It is never reset."""
         self.has_redirects = False
         """Whether the port responds to plain HTTP requests."""
         self.plain: Target | None = None
@@ -177,6 +180,7 @@ class RouteTable:
         """Replace the routes with those of `port`. Routes that remain keep their counters."""
         self.applied = port
         self.port = port.port
+        self.has_range |= port.count > 1
         routes = port.routes
         self.balancers = port.balancers
         self.key_authorizations = {

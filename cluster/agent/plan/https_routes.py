@@ -1,9 +1,11 @@
 """Plans the routes of this node's HTTPS proxy and HAProxy: hostnames, paths and replicas (pure)."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network
+from itertools import groupby
+from operator import attrgetter, itemgetter
 
 from cluster.agent.endpoints.gossip_view import Endpoint, balancing_of
 from cluster.agent.plan.traffic import TrafficStatus
@@ -26,7 +28,7 @@ from dataplane.affinity import ROUND_ROBIN, Balancing
 from dataplane.haproxy.sites import Affinity, Hsts, PathRule, RateLimit, Site, Upstream
 from dataplane.memo import Memo, subset
 from dataplane.plan import Protocol, PublishedPort
-from dataplane.port_ranges import relayed
+from dataplane.port_ranges import format_range, runs
 from dataplane.proxy.routes import (
     UDP,
     V6,
@@ -38,6 +40,9 @@ from dataplane.proxy.routes import (
     TproxyConfig,
     wildcard,
 )
+
+_SETTINGS = attrgetter("balancing", "access", "reserved")
+"""The fields of a `PublishedPort` that all ports of one `ProxyPort` share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +266,7 @@ def _advertised_ipv4(nodes: Iterable[NodeInfo]) -> list[IPv4Address]:
 
 
 def plain_ports(
-    memo: Memo, ports: Collection[PublishedPort], versions: Iterable[int]
+    memo: Memo, ports: Collection[PublishedPort], versions: Collection[int]
 ) -> tuple[ProxyPort, ...]:
     """Convert published ports to proxy ports that forward raw TCP or UDP.
 
@@ -270,21 +275,32 @@ def plain_ports(
         ports: The node's published ports.
         versions: The IP versions of the clients that the proxy serves.
     """
-    served = {(it.protocol, it.port): it for it in ports if it.protocol is not Protocol.SCTP}
-    found: list[ProxyPort] = []
-    for version in versions:
-        served = {key: served[key] for key in relayed(served)}
-        found += memo.each(version, _plain_port, served, version).values()
-    return tuple(found)
+    if not versions:
+        return ()
+    relayed = [it for it in ports if it.protocol is not Protocol.SCTP]
+    places = memo.map("", _place, relayed)
+    served: dict[tuple[Protocol, int], tuple[PublishedPort, int]] = {}
+    for run in runs(zip(places, relayed, strict=True), itemgetter(0)):
+        for _, (first, *rest) in groupby([port for _, port in run], _SETTINGS):
+            served[first.protocol, first.port] = (first, 1 + len(rest))
+    planned = (memo.each(version, _plain_port, served, version) for version in versions)
+    return tuple([port for each in planned for port in each.values()])
 
 
-def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
+def _place(port: PublishedPort) -> tuple[Hashable, int]:
+    """Return a value that is equal for ports that lead to one range, and the port's number."""
+    backends = tuple([(int(it.address), it.port - port.port) for it in port.backends])
+    return (port.protocol, backends), port.port
+
+
+def _plain_port(run: tuple[PublishedPort, int], version: int) -> ProxyPort:
+    port, count = run
     number = port.port  # the proxy's port numbers also encode the protocol and the IP version
     if port.protocol is Protocol.UDP:
         number += UDP
     if version == IPV6:
         number += V6
-    name = f":{port.port}/{port.protocol}"
+    name = f":{format_range(port.port, count)}/{port.protocol}"
     access = port.access
     route = ProxyRoute(
         name, _backends(port), ProtocolMode.PLAIN, balancing=port.balancing, access=access
@@ -297,7 +313,7 @@ def _plain_port(port: PublishedPort, version: int) -> ProxyPort:
             address = wildcard(number)
     # The proxy could take the port of a host program while that restarts.
     is_listening = access.admits_family(version) and not of_family(port.reserved, version)
-    return ProxyPort(number, (route,), address=address, is_listening=is_listening)
+    return ProxyPort(number, (route,), address=address, is_listening=is_listening, count=count)
 
 
 def _backends(port: PublishedPort) -> tuple[ProxyBackend, ...]:

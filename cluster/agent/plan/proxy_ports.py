@@ -42,7 +42,7 @@ class ProxyPorts:
         now = asyncio.get_running_loop().time()
         if routes == self._served and now - self._sent_at < REAPPLY_AFTER_S:
             return  # most plans change nothing that concerns the proxy
-        wanted = {port.port for port in routes.ports if port.is_listening}
+        wanted = {number for port in routes.ports if port.is_listening for number in port.numbers}
         self._served = None
         self._sent_at = now
         self.sockets |= set(map(socket_of, wanted))

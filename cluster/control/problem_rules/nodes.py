@@ -44,6 +44,8 @@ RECONNECT_S = 10.0
 """`CHANGE_TIMEOUT_S` for a missing session, whose loss a node notices only at a heartbeat."""
 _STOPPING_DAMAGE = (FaultKind.IDENTITY_DAMAGED, FaultKind.RAFT_DAMAGED)
 """Faults that keep a node out of its cluster, and so explain `Observations.error`."""
+_OF_PORTS = (FaultKind.PORT_TAKEN, FaultKind.PORTS_EXCEED_FILES, FaultKind.PORTS_EXCEED_EPHEMERAL)
+"""The faults whose subject is a port or a range."""
 _OF_ALL_TASKS = (FaultKind.DATA_PLANE_FAILED, FaultKind.FIREWALL_BLOCKS)
 """Faults that affect every service on the reporting node, whatever their subject is."""
 _NO_DATA_PLANE = Fault(FaultKind.DATA_PLANE_FAILED)
@@ -147,7 +149,7 @@ def _fault_problem(
     """Return the problem of one fault. `peer` is its subject, if that is a node."""
     affected = reporter.id if fault.kind in _OF_ALL_TASKS else fault.subject
     subject, services = _resolve(affected, snapshot)
-    if fault.kind is FaultKind.PORT_TAKEN:  # its subject is a port
+    if fault.kind in _OF_PORTS:
         services = [it.id for it in snapshot.services.values() if subject in _ports(it)]
     service = snapshot.services.get(services[0]) if services else None
     values: dict[str, object] = {

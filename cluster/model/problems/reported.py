@@ -91,6 +91,21 @@ REPORTED_KINDS = (
         "Stop the program that `sudo ss -lntup` shows for it on {node}, or publish another port",
     ),
     Kind(
+        FaultKind.PORTS_EXCEED_FILES,
+        WARNING,
+        "cannot relay {subject} (for IPv6 clients, or as a rootless node), because each port "
+        "takes an open file",
+        "Raise `LimitNOFILE` in the daemon's unit on {node}, or `ulimit -Hn`, to 524288, and "
+        "restart the daemon",
+    ),
+    Kind(
+        FaultKind.PORTS_EXCEED_EPHEMERAL,
+        WARNING,
+        "cannot relay {subject} (for IPv6 clients, or as a rootless node), because too few "
+        "ports would remain for outbound connections",
+        "Publish a shorter range, or widen `net.ipv4.ip_local_port_range` on {node}",
+    ),
+    Kind(
         FaultKind.ADDRESS_HOOK_FAILED,
         ERROR,
         "holds floating address {subject}, but its address hook has failed",

@@ -32,6 +32,7 @@ from dataplane.haproxy.controller import HaproxyController
 from dataplane.http_traffic import ServiceTraffic
 from dataplane.kernel.netns import run_in_namespace
 from dataplane.kernel.node import prepare_for_proxy
+from dataplane.listener_budget import Shortage
 from dataplane.memo import Memo
 from dataplane.proxy.controller import ProxyController
 from dataplane.proxy.messages import Failure, RouteStats
@@ -52,6 +53,10 @@ WARNING_INTERVAL_S = 600.0
 WARNINGS_MAX = 20
 """Maximum number of warnings about failed HTTPS requests logged after each poll of the proxy."""
 _NO_TLS_NODE = "failed to forward to a node that terminates TLS"
+_SHORTAGES = {
+    Shortage.FILES: FaultKind.PORTS_EXCEED_FILES,
+    Shortage.EPHEMERAL_PORTS: FaultKind.PORTS_EXCEED_EPHEMERAL,
+}
 _WARNINGS = {
     Failure.CREDENTIAL: "failed to load the certificate, its key or the client CA",
     Failure.NO_REPLICA: "the service has no available task",
@@ -151,6 +156,8 @@ class HttpsProxy:
                 yield Fault(FaultKind.SIDECAR_FAILED, name)
         for protocol, number in map(protocol_and_port, self._controller.unavailable_ports):
             yield Fault(FaultKind.PORT_TAKEN, f"{number}/{protocol}")
+        for ports, shortage in self._controller.refused.items():
+            yield Fault(_SHORTAGES[shortage], ports)
 
     async def routes(self) -> tuple[RouteStats, ...]:
         """Query the proxy and return the current counters of each route."""
