@@ -9,8 +9,6 @@ from itertools import pairwise
 
 RANGE_PORTS_MIN = 32
 """The number of consecutive ports from which they are stored and load-balanced as one range."""
-RELAYED_PORTS_MAX = 5000
-"""The longest range that a process serves, because it needs a socket for each port."""
 
 
 def runs[Port](
@@ -45,18 +43,6 @@ def runs[Port](
     kept = [run for run in found if len(run) >= length_min]
     kept += ([position] for run in found if len(run) < length_min for position in run)
     return [[items[position] for position in run] for run in sorted(kept)]
-
-
-def relayed[Port: tuple[str, int]](ports: Iterable[Port]) -> list[Port]:
-    """Return the (protocol, number) pairs without the ranges above `RELAYED_PORTS_MAX`."""
-    found = runs(ports, lambda port: port, RELAYED_PORTS_MAX + 1)
-    return [run[0] for run in found if len(run) == 1]
-
-
-def unrelayed_ranges(ports: Iterable[tuple[str, int]]) -> str:
-    """Return the ranges that `relayed` omits, for a message. The text is empty if there is none."""
-    given = set(ports)
-    return format_ranges(given.difference(relayed(given)))
 
 
 def format_range(first: int, count: int) -> str:

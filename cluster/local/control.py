@@ -13,7 +13,6 @@ import msgspec
 
 from cluster.formats.local_cluster import command_for
 from cluster.model.errors import ClusterError, UnavailableError
-from dataplane.port_ranges import relayed
 
 TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
@@ -78,7 +77,7 @@ def ports_at(response: ControlResponse, node: str) -> list[tuple[str, int]]:
     SCTP ports are omitted, because they are not forwarded from the host.
     """
     own = [(protocol, port) for name, protocol, port in response.host_ports if name == node]
-    return sorted(port for port in relayed({*response.ports, *own}) if port[0] != "sctp")
+    return sorted(port for port in {*response.ports, *own} if port[0] != "sctp")
 
 
 def send_request(path: Path, request: ControlRequest) -> ControlResponse:

@@ -16,34 +16,40 @@ import asyncio
 import contextlib
 import logging
 import os
+import resource
 import socket
 import sys
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
-from typing import Protocol
 
 from cluster.formats.local_cluster import Layout, load
 from cluster.images import relay
 from cluster.local.control import (
     ControlRequest,
     ControlResponse,
-    NodeStatus,
     ports_at,
     send_request,
     send_request_with_socket,
 )
 from cluster.model.errors import ClusterError, UnavailableError
+from dataplane.listener_budget import ListenerBudget, files_max
+from dataplane.port_ranges import format_range, runs
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.25
 CONNECTIONS_MAX = 1024
 """Limit on concurrent forwarded TCP connections. Additional connections are closed."""
-UDP_CLIENTS_MAX = 1024
-"""Limit on tracked UDP clients per port. The least recently used client is evicted."""
+UDP_FLOWS_MAX = 16_384
+"""Limit on the UDP clients of all ports. The least recently used client is evicted."""
 UDP_QUEUE_MAX = 256
-"""Limit on queued datagrams per port."""
+"""Limit on the datagrams of one client that wait for its socket."""
+FILES_SPARE = 64
+"""Number of file descriptors reserved for purposes other than listeners and clients."""
+BATCH_SOCKETS = 256
+"""Number of listeners that are opened or closed before clients get a turn."""
 LISTEN_ERRORS_MAX = 50
 """Maximum number of "failed to listen" errors that are kept for `hivewire local status`."""
 CHUNK_BYTES = 64 * 1024
@@ -53,68 +59,116 @@ type Listener = tuple[str, str, int]
 type _Address = tuple[str, int]
 
 
-class _Closable(Protocol):
-    def close(self) -> None: ...
+@dataclass(frozen=True, slots=True)
+class _Flow:
+    """The datagrams of one UDP client, and the task that relays them."""
+
+    arrived: asyncio.Queue[bytes]
+    task: asyncio.Task[None]
 
 
 class Forwarder:
-    """Listens on the host for each node's published ports and relays traffic into the cluster."""
+    """Listens on the host for each node's published ports and relays traffic into the cluster.
 
-    def __init__(self, control: Path) -> None:
+    A listener is only a socket in the event loop, because each node may have thousands.
+    """
+
+    def __init__(self, control: Path, group: asyncio.TaskGroup) -> None:
         self._control = control
-        self._open: dict[Listener, _Closable] = {}
+        self._group = group
+        self._open: dict[Listener, socket.socket] = {}
+        self._missing: dict[Listener, str] = {}
+        """The host address of each listener that is desired, but not open."""
+        self._refusals: list[str] = []
+        """An error message for each range that exceeds the `ListenerBudget`."""
         self._failed: dict[Listener, str] = {}
         """Error message for each listener that failed to bind."""
         self._connections = 0
+        self._flows: dict[tuple[Listener, _Address], _Flow] = {}
+        """The most recently used is last."""
 
     async def run(self) -> None:
         """Open and close listeners to match the published ports, until the supervisor exits."""
-        async with asyncio.TaskGroup() as group:
-            while True:
-                request = ControlRequest(command="ports", listen_errors=self._listen_errors())
-                try:
-                    response = await asyncio.to_thread(send_request, self._control, request)
-                except UnavailableError:
-                    break
-                await self._follow(response, group)
-                await asyncio.sleep(POLL_S)
-            for listener in self._open.values():
-                listener.close()
-
-    async def _follow(self, response: ControlResponse, group: asyncio.TaskGroup) -> None:
-        desired = {
-            (node.name, protocol, port): node
-            for node in response.nodes
-            for protocol, port in ports_at(response, node.name)
-        }
-        for key in self._open.keys() - desired.keys():
-            self._open.pop(key).close()
-        self._failed = {key: why for key, why in self._failed.items() if key in desired}
-        for key in sorted(desired.keys() - self._open.keys()):
+        published = None
+        while True:
+            errors = [*self._refusals, *self._failed.values()][:LISTEN_ERRORS_MAX]
+            request = ControlRequest(command="ports", listen_errors=errors)
             try:
-                self._open[key] = await self._listen(key, desired[key], group)
-                self._failed.pop(key, None)
-            except OSError as error:
-                if key not in self._failed:
-                    logger.warning("failed to listen, retrying: address=%s port=%s error=%s",
-                                   desired[key].host_address, key[2], error)  # fmt: skip
-                where = f"port {key[2]}/{key[1]} of {desired[key].host_address}"
-                self._failed[key] = f"{where}: {os.strerror(error.errno or 0)}"
+                response = await asyncio.to_thread(send_request, self._control, request)
+            except UnavailableError:
+                break
+            if published != (response.ports, response.host_ports):
+                published = (response.ports, response.host_ports)
+                await self._follow(dict(self._admit(response)))
+            await self._open_missing()
+            await asyncio.sleep(POLL_S)
 
-    def _listen_errors(self) -> list[str]:
-        return [why for _, why in sorted(self._failed.items())][:LISTEN_ERRORS_MAX]
+    def _admit(self, response: ControlResponse) -> Iterator[tuple[Listener, str]]:
+        """Yield the listeners that fit with their host addresses, and refuse the other ranges."""
+        found = [
+            ((node.name, *run[0]), len(run), node.host_address)
+            for node in response.nodes
+            for run in runs(ports_at(response, node.name), lambda port: port)
+        ]
+        # Single ports come first, then the ranges that are open, then the shortest.
+        found.sort(key=lambda it: (it[1] > 1, it[0] not in self._open, it[1]))
+        budget = ListenerBudget()
+        self._refusals = []
+        for (name, protocol, first), count, address in found:
+            if shortage := budget.take(protocol, first, count):
+                ports = f"{format_range(first, count)}/{protocol}"
+                self._refusals.append(f"port {ports} of {address}: {shortage}")
+            else:
+                yield from (((name, protocol, it), address) for it in range(first, first + count))
 
-    async def _listen(self, key: Listener, node: NodeStatus, group: asyncio.TaskGroup) -> _Closable:
+    async def _follow(self, desired: dict[Listener, str]) -> None:
+        """Close the listeners that are not desired, with their flows, and note the missing ones."""
+        self._missing = {key: address for key, address in desired.items() if key not in self._open}
+        for batch in batched(self._open.keys() - desired.keys(), BATCH_SOCKETS, strict=False):
+            for listener in map(self._open.pop, batch):
+                asyncio.get_running_loop().remove_reader(listener)
+                listener.close()
+            await asyncio.sleep(0)
+        for ended in [it for it in self._flows if it[0] not in desired]:
+            self._flows.pop(ended).task.cancel()
+
+    async def _open_missing(self) -> None:
+        failed: dict[Listener, str] = {}
+        for batch in batched(list(self._missing.items()), BATCH_SOCKETS, strict=False):
+            for key, address in batch:
+                try:
+                    self._listen(key, address)
+                except OSError as error:
+                    where = f"port {key[2]}/{key[1]} of {address}"
+                    failed[key] = f"{where}: {os.strerror(error.errno or 0)}"
+                    if key not in self._failed:
+                        logger.warning("failed to listen, retrying: error=%s", failed[key])
+                else:
+                    del self._missing[key]
+            await asyncio.sleep(0)
+        self._failed = failed
+
+    def _listen(self, key: Listener, address: str) -> None:
         _, protocol, port = key
-        if protocol != "udp":
-            return await asyncio.start_server(
-                partial(self._forward, key), node.host_address, port, backlog=1024
-            )
-        loop = asyncio.get_running_loop()
-        _, forward = await loop.create_datagram_endpoint(
-            partial(_UdpForward, self._connect, key), local_addr=(node.host_address, port)
-        )
-        return _UdpListener(forward, group.create_task(forward.run()))
+        is_udp = protocol == "udp"
+        listener = socket.socket(type=socket.SOCK_DGRAM if is_udp else socket.SOCK_STREAM)
+        try:
+            listener.setblocking(False)
+            # On UDP, the option would let other programs share the port.
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, not is_udp)
+            listener.bind((address, port))
+            if not is_udp:
+                listener.listen(CONNECTIONS_MAX)
+        except OSError:
+            listener.close()
+            raise
+        self._open[key] = listener
+        on_client = self._receive if is_udp else self._accept
+        asyncio.get_running_loop().add_reader(listener.fileno(), on_client, key)
+
+    def _files_for_clients(self) -> int:
+        """Return the descriptors that TCP connections may have, and likewise UDP flows."""
+        return max(2, (files_max() - FILES_SPARE - len(self._open) - len(self._missing)) // 2)
 
     async def _connect(self, key: Listener) -> socket.socket:
         name, protocol, port = key
@@ -128,24 +182,67 @@ class Forwarder:
         inside.setblocking(False)
         return inside
 
-    async def _forward(
-        self, key: Listener, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        if self._connections >= CONNECTIONS_MAX:
-            writer.transport.abort()
+    def _accept(self, key: Listener) -> None:
+        try:
+            client, _ = self._open[key].accept()
+        except OSError:  # it was aborted
+            return
+        if self._connections >= min(CONNECTIONS_MAX, self._files_for_clients() // 2):
+            client.close()
             return
         self._connections += 1
+        self._group.create_task(self._forward(key, client))
+
+    async def _forward(self, key: Listener, client: socket.socket) -> None:
         try:
-            inside = await self._connect(key)
-            there_reader, there_writer = await asyncio.open_connection(sock=inside)
-            async with asyncio.TaskGroup() as group:
-                group.create_task(_copy(reader, there_writer))
-                group.create_task(_copy(there_reader, writer))
+            with contextlib.ExitStack() as opened:
+                reader, writer = await asyncio.open_connection(sock=client)
+                opened.callback(writer.close)
+                inside = await self._connect(key)
+                there_reader, there_writer = await asyncio.open_connection(sock=inside)
+                opened.callback(there_writer.close)
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(_copy(reader, there_writer))
+                    group.create_task(_copy(there_reader, writer))
         except* ClusterError, OSError:
-            writer.transport.abort()
+            pass  # the client sees the end of its connection
         finally:
             self._connections -= 1
-            writer.close()
+
+    def _receive(self, key: Listener) -> None:
+        try:
+            data, client = self._open[key].recvfrom(CHUNK_BYTES)
+        except OSError:
+            return
+        flow = self._flows.pop((key, client), None)
+        if flow is None or flow.task.done():
+            while len(self._flows) >= min(UDP_FLOWS_MAX, self._files_for_clients()):
+                self._flows.pop(next(iter(self._flows))).task.cancel()
+            arrived = asyncio.Queue[bytes](UDP_QUEUE_MAX)
+            flow = _Flow(arrived, self._group.create_task(self._relay(key, client, arrived)))
+        self._flows[key, client] = flow
+        with contextlib.suppress(asyncio.QueueFull):
+            flow.arrived.put_nowait(data)
+
+    async def _relay(self, key: Listener, client: _Address, arrived: asyncio.Queue[bytes]) -> None:
+        """Relay one UDP client's datagrams and their replies, until canceled."""
+
+        def reply() -> None:
+            with contextlib.suppress(OSError):
+                data = inside.recv(CHUNK_BYTES)
+                if key in self._open:
+                    self._open[key].sendto(data, client)
+
+        loop = asyncio.get_running_loop()
+        with contextlib.suppress(ClusterError, OSError), await self._connect(key) as inside:
+            loop.add_reader(inside, reply)
+            try:
+                while True:
+                    data = await arrived.get()
+                    with contextlib.suppress(OSError):
+                        inside.send(data)
+            finally:
+                loop.remove_reader(inside)
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -156,93 +253,17 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
         writer.write_eof()
 
 
-class _UdpListener:
-    """An open UDP port and the task that serves it."""
-
-    def __init__(self, forward: _UdpForward, task: asyncio.Task[None]) -> None:
-        self._forward = forward
-        self._task = task
-
-    def close(self) -> None:
-        """Stop listening."""
-        self._task.cancel()
-        if self._forward.transport is not None:
-            self._forward.transport.close()
-
-
-class _UdpForward(asyncio.DatagramProtocol):
-    """Forwards one published UDP port of one node, with a connected socket for each client.
-
-    Datagrams wait in a bounded queue. A single worker drains it and opens sockets as needed.
-    """
-
-    def __init__(
-        self, connect: Callable[[Listener], Awaitable[socket.socket]], key: Listener
-    ) -> None:
-        self._connect = connect
-        self._key = key
-        self._clients: dict[_Address, asyncio.DatagramTransport] = {}
-        self.arrived: asyncio.Queue[tuple[bytes, _Address]] = asyncio.Queue(UDP_QUEUE_MAX)
-        self.transport: asyncio.DatagramTransport | None = None
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the listening transport."""
-        if isinstance(transport, asyncio.DatagramTransport):
-            self.transport = transport
-
-    def datagram_received(self, data: bytes, addr: _Address) -> None:
-        """Queue a client's datagram, or drop it if the queue is full."""
-        with contextlib.suppress(asyncio.QueueFull):
-            self.arrived.put_nowait((data, addr))
-
-    async def run(self) -> None:
-        """Forward queued datagrams until canceled."""
-        try:
-            while True:
-                data, client = await self.arrived.get()
-                with contextlib.suppress(ClusterError, OSError):
-                    (await self._inside(client)).sendto(data)
-        finally:
-            for inside in self._clients.values():
-                inside.close()
-
-    async def _inside(self, client: _Address) -> asyncio.DatagramTransport:
-        known = self._clients.pop(client, None)
-        if known is None or known.is_closing():
-            while len(self._clients) >= UDP_CLIENTS_MAX:
-                self._clients.pop(next(iter(self._clients))).close()
-            sock = await self._connect(self._key)
-            loop = asyncio.get_running_loop()
-            known, _ = await loop.create_datagram_endpoint(
-                partial(_UdpReturn, self, client), sock=sock
-            )
-        self._clients[client] = known  # the most recently used is last
-        return known
-
-
-class _UdpReturn(asyncio.DatagramProtocol):
-    """Receives the service's replies for one UDP client."""
-
-    def __init__(self, forward: _UdpForward, client: _Address) -> None:
-        self._forward = forward
-        self._client = client
-
-    def datagram_received(self, data: bytes, addr: _Address) -> None:
-        """Send a reply to the client from the listening socket."""
-        del addr
-        if self._forward.transport is not None:
-            self._forward.transport.sendto(data, self._client)
-
-
 def main() -> None:
     """Run the forwarder for the cluster directory given as the first argument."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max(), files_max()))
     asyncio.run(_run(load(Path(sys.argv[1]))))
 
 
 async def _run(layout: Layout) -> None:
-    async with relay.serve(layout.registry_relay):
-        await Forwarder(layout.control_socket).run()
+    async with relay.serve(layout.registry_relay), asyncio.TaskGroup() as group:
+        await Forwarder(layout.control_socket, group).run()
+        raise SystemExit  # cancels the clients that are still connected
 
 
 if __name__ == "__main__":

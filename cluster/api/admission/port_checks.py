@@ -14,7 +14,6 @@ from cluster.model.service import (
     PublishMode,
     ServiceSpec,
     each_port,
-    port_keys,
     publishes_sctp,
 )
 from cluster.model.standalone import PortRequest
@@ -25,7 +24,6 @@ from cluster.state.firewall import Reports
 from cluster.state.guests import displaced_ports, guest_ports, occupied_ports
 from cluster.state.snapshot import Snapshot
 from dataplane.access import IPV4, IPV6, Access, of_family, shortened
-from dataplane.port_ranges import RELAYED_PORTS_MAX, unrelayed_ranges
 
 _ENABLE_IPV6 = "run `hivewire swarm update --ipv6-clients`"
 
@@ -83,13 +81,7 @@ def check_addresses_are_kept(current: ServiceSpec, new: ServiceSpec) -> None:
             )
 
 
-def port_warnings(
-    spec: ServiceSpec,
-    old: ServiceSpec | None,
-    snapshot: Snapshot,
-    *,
-    is_in_local_cluster: bool = False,
-) -> list[str]:
+def port_warnings(spec: ServiceSpec, old: ServiceSpec | None, snapshot: Snapshot) -> list[str]:
     """Warn about restrictions that replacing `old` loosens, and about ports served only in part."""
     warnings = [
         f"{subject} {LOOSENED_WARNING}" for subject in (() if old is None else loosened(old, spec))
@@ -107,18 +99,6 @@ def port_warnings(
             for subject, access in _restrictions(spec).items()
             if of_family(access.addresses, IPV6)
         )
-    if ranges := unrelayed_ranges(port_keys(spec.ports)):
-        has_rootless = any(it.description.is_rootless for it in snapshot.nodes.values())
-        if is_in_local_cluster:
-            warnings.append(
-                f"ports {ranges} are not forwarded from this host to the local cluster: use a "
-                f"range of at most {RELAYED_PORTS_MAX} ports here"
-            )
-        elif has_rootless or _serves_ipv6(snapshot):
-            warnings.append(
-                f"ports {ranges} are served only to IPv4 clients of nodes that run as root: for "
-                f"other clients, a range may have at most {RELAYED_PORTS_MAX} ports"
-            )
     nodes = _eligible(spec, snapshot) if publishes_sctp(spec) else []
     if without := sorted(node_name(it) for it in nodes if not it.description.has_sctp):
         warnings.append(f"no tasks will be started on {', '.join(without)}: {SCTP_NEEDS}")

@@ -211,7 +211,7 @@ def spec_warnings(spec: ServiceSpec, snapshot: Snapshot, facts: EngineInfo) -> l
         *unpinned_warnings(spec, current),
         *local_image_warnings(spec, current),
         *admission_warnings([spec], snapshot),
-        *port_warnings(spec, current, snapshot, is_in_local_cluster=facts.is_in_local_cluster),
+        *port_warnings(spec, current, snapshot),
     ]
 
 

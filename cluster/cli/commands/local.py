@@ -22,12 +22,7 @@ from cluster.formats.local_cluster import (
 from cluster.local.control import ControlRequest, ControlResponse, ports_at, send_request
 from cluster.local.lifecycle import NOT_FORWARDED, is_forwarded, start, stop
 from cluster.model.errors import ClusterError
-from dataplane.port_ranges import (
-    RANGE_PORTS_MIN,
-    RELAYED_PORTS_MAX,
-    format_ranges,
-    unrelayed_ranges,
-)
+from dataplane.port_ranges import RANGE_PORTS_MIN, format_ranges
 
 RESPONSE_TIMEOUT_S = 2.0
 """Timeout of a status request to a node's daemon.
@@ -164,11 +159,6 @@ def status(directory: Path, style: str) -> None:
 
 def _warnings(layout: Layout, response: ControlResponse) -> list[str]:
     found = [f"failed to listen on {failed}" for failed in response.listen_errors]
-    published = (*response.ports, *((protocol, n) for _, protocol, n in response.host_ports))
-    if ranges := unrelayed_ranges(published):
-        found.append(
-            f"ports {ranges} are not forwarded: a range may have {RELAYED_PORTS_MAX} ports"
-        )
     running = [layout.node(node.name) for node in response.nodes if node.pid]
     found += [f"{node.name}: {why}" for node in running if (why := _node_error(layout, node))]
     stopped = [layout.node(node.name) for node in response.nodes if not node.pid]

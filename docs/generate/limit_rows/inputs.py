@@ -22,7 +22,7 @@ from cluster.model.stack import names
 from cluster.model.syntax import devices
 from cluster.runtime.shim import console
 from cluster.store import proposer
-from dataplane import port_ranges
+from dataplane import listener_budget, port_ranges
 from docs.generate.limit_rows import Sections, size
 
 SECTIONS: Sections = {
@@ -65,9 +65,18 @@ SECTIONS: Sections = {
             "Ranges in host mode do not count.",
         ),
         (
-            "Ports in a range for IPv6 clients, on rootless nodes, and at a local cluster's host",
-            port_ranges.RELAYED_PORTS_MAX,
-            "A longer range is served only to IPv4 clients of nodes that run as root.",
+            "Relayed ports of a node, or of a local cluster's host",
+            f"{listener_budget.FILES_SHARE:.1%} of the hard open file limit",
+            (
+                "A port takes one file for IPv6 clients, another on a rootless node, and one per "
+                "node at a local cluster's host. A range that does not fit is reported, and not "
+                "relayed."
+            ),
+        ),
+        (
+            "Relayed ports among a host's ephemeral ports",
+            f"{listener_budget.EPHEMERAL_SHARE:.0%}",
+            "Per protocol, of `net.ipv4.ip_local_port_range`.",
         ),
         ("Ports without a published number, per protocol", len(allocator.DYNAMIC_PORTS)),
         ("Host addresses of a port", labels.PORT_ADDRESSES_MAX),

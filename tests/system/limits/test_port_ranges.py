@@ -127,8 +127,7 @@ def test_range_at_an_address_has_one_label_and_survives_a_rollback(
         return docker.hivewire("stack", "deploy", "-c", tmp_path / "stack.yml", "bound")
 
     bound, sources = f"{address}:{RANGE}:{RANGE}/udp", {f"{label}.from": UNDERLAY_CLIENTS[0]}
-    output = deploy(bound, **sources)
-    assert f"ports {RANGE}/udp are not forwarded" in output
+    deploy(bound, **sources)
     (service,) = json.loads(docker("service", "inspect", "bound_turn"))
     assert [it for it in sorted(service["Spec"]["Labels"]) if it.startswith("hivewire.port")] == [
         f"{label}.address",

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from dataplane.kernel.rules import snat_rules
 from dataplane.plan import Protocol
-from dataplane.port_ranges import format_ranges, relayed, runs
+from dataplane.port_ranges import format_ranges, runs
 
 TURN = range(49152, 65536)
 
@@ -20,10 +20,9 @@ def test_runs_are_consecutive_and_keep_every_port(ports, length_min: int) -> Non
         assert len(run) == 1 or len(run) >= length_min
 
 
-def test_range_is_printed_once_and_not_relayed() -> None:
+def test_range_is_printed_once() -> None:
     ports = [("tcp", 80), ("tcp", 81), *(("udp", number) for number in TURN)]
     assert format_ranges(ports) == "80/tcp, 81/tcp, 49152-65535/udp"
-    assert relayed(ports) == ports[:2]
 
 
 def test_source_nat_avoids_a_published_range() -> None:

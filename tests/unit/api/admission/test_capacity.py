@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
+from cluster.api.admission.service_changes import create_change, update_change
 from cluster.endpoint_records.build import build_records
 from cluster.endpoint_records.records import Phase, decode_body_untrusted, encode_body
 from cluster.formats.engine_api.service_spec import read_service_spec
@@ -109,14 +109,6 @@ async def test_unclear_label_of_a_range_is_refused(api: Caller, names, error: st
     labels = {f"hivewire.port.{it}.from": "10.0.0.9" for it in names}
     path, body = service(Labels=labels, EndpointSpec=ports(range(5000, 5100)))
     assert error in await api.refused("POST", path, 400, body)
-
-
-@pytest.mark.usefixtures("api")
-def test_local_cluster_warns_of_a_range_that_it_does_not_forward(backend: MemoryBackend) -> None:
-    spec = read_service_spec(service_spec(EndpointSpec=ports([3478, *TURN[:5001]])))
-    facts = replace(backend.engine_info(), is_in_local_cluster=True)
-    (warning,) = (it for it in spec_warnings(spec, backend.snapshot(), facts) if "ports" in it)
-    assert warning.startswith("ports 49152-54152/udp are not forwarded from this host")
 
 
 async def test_replicas_that_no_node_has_room_for_are_not_counted(api: Caller) -> None:
