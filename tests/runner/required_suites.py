@@ -58,7 +58,11 @@ REQUIRED_SUITES = {
         "docs/tutorial-sites.md",
         "gossip/paths.py",
     ),
-    "test-limits": ("dataplane/port_ranges.py", "tests/support/limit_trials.py"),
+    "test-limits": (
+        "dataplane/listener_budget.py",
+        "dataplane/port_ranges.py",
+        "tests/support/limit_trials.py",
+    ),
     "test-streams": ("cluster/aio", "cluster/api/http", "cluster/client/connection"),
     "test-tutorial": (
         "cluster/acme",

@@ -3,7 +3,7 @@
 import json
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -20,6 +20,15 @@ PROTOCOLS = ("tcp", "udp")
 def run_in(pid: int, *command: str) -> str:
     enter = ["nsenter", f"--target={pid}", *lab.namespaces()]
     return subprocess.run([*enter, *command], capture_output=True, text=True, check=True).stdout
+
+
+def add_addresses(pid: int, beside: str, addresses: Iterable[str]) -> None:
+    device = run_in(pid, "ip", "-brief", "address", "show", "to", beside).split()[0].split("@")[0]
+    script = [f"echo 0 >/proc/sys/net/ipv6/conf/{device}/disable_ipv6"]
+    for address in addresses:
+        suffix = "/64 nodad" if ":" in address else "/24"
+        script.append(f"ip address add {address}{suffix} dev {device}")
+    run_in(pid, "sh", "-ec", "\n".join(script))
 
 
 def hivewire_at(socket: Path, *arguments: str) -> str:

@@ -19,10 +19,10 @@ from tests.e2e import lab
 from tests.e2e.networking.port_clients import (
     PROTOCOLS,
     Request,
+    add_addresses,
     expect,
     hivewire_at,
     publish,
-    run_in,
 )
 from tests.support.prerequisites import LOCAL_CLUSTER, program, requires
 from tests.unit.dataplane.proxy.authority import authority
@@ -34,15 +34,6 @@ FRIEND6, STRANGER6 = "2001:db8::a", "2001:db8::b"
 SECOND = ("198.51.100.1", "198.51.100.2")
 FIRST6, SECOND6 = ("2001:db8::1:1", "2001:db8::1:2"), ("2001:db8::2:1", "2001:db8::2:2")
 WHOAMI = ("host", sys.executable, "-I", "-S", whoami.__file__, "80")
-
-
-def add_addresses(pid: int, beside: str, addresses: Iterable[str]) -> None:
-    device = run_in(pid, "ip", "-brief", "address", "show", "to", beside).split()[0].split("@")[0]
-    script = [f"echo 0 >/proc/sys/net/ipv6/conf/{device}/disable_ipv6"]
-    for address in addresses:
-        suffix = "/64 nodad" if ":" in address else "/24"
-        script.append(f"ip address add {address}{suffix} dev {device}")
-    run_in(pid, "sh", "-ec", "\n".join(script))
 
 
 def hivewire(layout: Layout, *arguments: str) -> str:

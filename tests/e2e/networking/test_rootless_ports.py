@@ -1,7 +1,6 @@
 """The proxy of a rootless node enforces the restrictions of ports in both address families."""
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Generator
@@ -16,44 +15,20 @@ from deploy.demo.api import Api
 from tests.e2e import lab
 from tests.e2e.networking.port_clients import PROTOCOLS, expect, hivewire_at, publish
 from tests.e2e.networking.primaries import PORT, Primaries, answers_on_open_flows, expect_answers
-from tests.support.daemon_logs import kept_on_failure
-from tests.support.prerequisites import LOCAL_CLUSTER, TUN, USER_NAMESPACES, program, requires
+from tests.e2e.networking.rootless_host import IPV4, IPV6, PREREQUISITES, running
+from tests.support.prerequisites import program, requires
 from tests.unit.dataplane.proxy.authority import authority
 
 pytestmark = [
-    requires(LOCAL_CLUSTER, USER_NAMESPACES, TUN, program("pasta"), program("ip")),
+    requires(*PREREQUISITES),
     pytest.mark.slow,
 ]
-IPV4, IPV6 = ("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")
-_HOST = f"""
-mount -t sysfs sysfs /sys
-ip link set lo up
-ip link add lan up type veth peer name other && ip link set other up
-for address in {" ".join(IPV4)}; do ip address add $address/24 dev lan; done
-for address in {" ".join(IPV6)}; do ip address add $address/64 dev lan nodad; done
-ip route add default via 192.0.2.254
-unshare --map-user=1000 --map-group=1000 "$@"
-"""
-"""Sets up a host in a new network namespace, and runs a command there as an unprivileged user."""
 
 
 @pytest.fixture
 def node() -> Generator[tuple[int, Path]]:
-    """Yield a process in the network namespace of a rootless daemon, and the daemon's socket."""
-    home = lab.short_directory()
-    socket = home / ".local/state/hivewire/run/hivewire/hivewire.sock"
-    isolate = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    isolate += ["--map-root-user"] if os.geteuid() else []
-    daemon = [sys.executable, "-m", "cluster.cli.main", "daemon", "--proxy-processes-min=2"]
-    host = lab.start_rootless([*isolate, "sh", "-ec", _HOST, "sh", *daemon], home)
-    try:
-        with kept_on_failure(home):
-            lab.wait_until("the API listens", socket.exists)
-            yield host.pid, socket
-    finally:
-        host.kill()
-        host.wait()
-        shutil.rmtree(home, ignore_errors=True)
+    with running() as found:
+        yield found
 
 
 def test_rootless_node_admits_only_the_listed_clients(node: tuple[int, Path]) -> None:
