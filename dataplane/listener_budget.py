@@ -40,6 +40,10 @@ class ListenerBudget:
         self._taken = defaultdict[str, set[int]](set)
         """The ephemeral ports among the admitted ones, by protocol."""
 
+    def has_room_for_any(self, count: int) -> bool:
+        """Return whether an unused budget admits `count` sockets, whichever ports they have."""
+        return count <= min(self._files, len(self._ephemeral) * EPHEMERAL_SHARE)
+
     def take(self, protocol: str, first: int, count: int) -> Shortage | None:
         """Admit `count` sockets for the ports from `first`, or return why they do not fit."""
         ephemeral, taken = self._ephemeral, self._taken[protocol]

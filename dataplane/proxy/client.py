@@ -70,7 +70,7 @@ class ProxyClient(SidecarClient[ProxyStatus]):
         Raises:
             OSError: If the process fails to start.
         """
-        return cls.start_at(directory / SOCKET, [cls._version()])
+        return cls.start_at(directory / SOCKET, [cls.version()])
 
     def update(self, config: Sender[ProxyConfig], listeners: Mapping[int, socket.socket]) -> None:
         """Give the proxy the sender's configuration. Established connections are kept.
@@ -118,10 +118,11 @@ class ProxyClient(SidecarClient[ProxyStatus]):
 
     def is_current(self) -> bool:
         """Return whether the running proxy has the installed code and this open file limit."""
-        return self.status().version == self._version()
+        return self.status().version == self.version()
 
     @classmethod
-    def _version(cls) -> str:
+    def version(cls) -> str:
+        """Return the value that a proxy reports if this process has started it."""
         # A proxy outlives the daemon, and would otherwise never get a raised limit.
         return f"{code_version(cls.package)} {files_max()}"
 

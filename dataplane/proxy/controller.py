@@ -169,6 +169,9 @@ class ProxyController(SidecarController):
             return is_plain, port.count > 1, is_new, port.count, port.port
 
         budget = ListenerBudget()
+        if budget.has_room_for_any(sum([it.count for it in ports])):
+            self.refused = {}
+            return list(ports)
         fitting = {port.port: port for port in ports}
         refused: dict[str, Shortage] = {}
         for port in sorted((it for it in ports if it.is_listening), key=rank):
@@ -283,16 +286,18 @@ class ProxyController(SidecarController):
         _, _, _, keeps_hostnames = self._desired
         self._workers.configure(self._configure)  # before they get connections for a new port
         proxy = opened.enter_context(ProxyClient.find(self._directory) or self._start())
-        # This also closes the sockets whose address has changed, which are replaced below.
-        self._configure(proxy, listeners)
-        while listeners:
-            listeners.popitem()[1].close()
-        # The daemon has few descriptors to spare, so it holds only one message's worth at a time.
-        for batch in batched(self._missing(proxy.ports()), DESCRIPTORS_MAX, strict=False):
-            with ExitStack() as bound:
-                if sockets := _bind(batch, bound, unavailable):
-                    proxy.update(self._sender, sockets)
-        held = proxy.ports()
+        missing = self._missing(proxy.ports().union(listeners))
+        # The proxy closes a socket whose address has changed. The second round replaces it.
+        for _ in range(2):
+            # The daemon has few descriptors to spare, so it holds one message's worth at a time.
+            for batch in list(batched(missing, DESCRIPTORS_MAX, strict=False)) or [()]:
+                listeners |= _bind(batch, opened, unavailable)
+                self._configure(proxy, listeners)
+                while listeners:
+                    listeners.popitem()[1].close()
+            held = proxy.ports()
+            if not (missing := self._missing(held | unavailable.keys())):
+                break
         self._is_served = True
         self._configure_worker = None if keeps_hostnames else self._configure
         self.processes = self._workers.scale(proxy, self._configure_worker)
@@ -300,7 +305,7 @@ class ProxyController(SidecarController):
 
     def _missing(self, held: AbstractSet[int]) -> list[tuple[int, ProxyPort]]:
         """Return the number of each desired port that is not held, with its configuration."""
-        ports = (port for port in self._desired[0] if port.is_listening)
+        ports = [port for port in self._desired[0] if port.is_listening]
         return [(number, port) for port in ports for number in port.numbers if number not in held]
 
     def _configure(self, process: ProxyClient, sockets: Mapping[int, socket.socket] = {}) -> None:

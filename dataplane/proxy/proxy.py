@@ -281,16 +281,15 @@ class Proxy:
         held = self.ports
         bound = [it for it in ports if not held.isdisjoint(it.numbers)]
         served = [it for it in ports if it.is_listening] if self._is_worker else bound
-        planned = 0 if self._is_worker else sum(it.count for it in ports if it.is_listening)
+        planned = 0 if self._is_worker else sum([it.count for it in ports if it.is_listening])
         self._descriptors_free = self._descriptors - planned - len(kept)
         self._tables = {
             port: self._tables.get(port) or RouteTable(self._rotation)
-            for port in (*kept, *(it.port for it in served if not it.port & UDP))
+            for port in (*kept, *[it.port for it in served if not it.port & UDP])
         }
         for port in ports:
-            table = self._tables.get(port.port)
-            if table is not None and table.applied is not port:
-                table.apply(port)
+            if port.port in self._tables and self._tables[port.port].applied is not port:
+                self._tables[port.port].apply(port)
         self._acceptor.front_ends.apply(self._tables.values())
         self._datagrams.apply(
             self._desired, [it for it in bound if it.port & UDP], self._flows_max()

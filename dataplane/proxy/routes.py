@@ -166,11 +166,11 @@ class ProxyPort:
 
     The route's backends are those of the first port. Port `port + n` leads to their port plus n.
     """
+    numbers: range = field(init=False, compare=False, repr=False)
+    """The values of `port` that the range consists of."""
 
-    @property
-    def numbers(self) -> range:
-        """The values of `port` that the range consists of."""
-        return range(self.port, self.port + self.count)
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "numbers", range(self.port, self.port + self.count))
 
 
 @dataclass(frozen=True, slots=True)

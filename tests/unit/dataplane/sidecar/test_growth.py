@@ -19,13 +19,13 @@ from dataplane.dns.server import Sockets
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.dns.sidecar.process import DnsSidecar
 from dataplane.plan import Name, Network, NodePlan, Pointer, VirtualService
+from dataplane.proxy.client import ProxyClient
 from dataplane.proxy.process import ProxyProcess
 from dataplane.proxy.proxy import Proxy
 from dataplane.proxy.routes import ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.proxy.workers.pool import Pool
 from dataplane.sidecar.ipc import as_sockets
 from dataplane.sidecar.server import RequestHandler
-from dataplane.sidecar.spawn import code_version
 from tests.support.operations import count_calls
 from tests.unit.dataplane.dns.sample_plan import PLAN, RED
 from tests.unit.dataplane.proxy.authority import authority
@@ -71,7 +71,7 @@ class Wire:
         theirs.close()
         return ours
 
-    def _listen(self, _: ProxyPort) -> socket.socket:
+    def _listen(self, _port: ProxyPort, _offset: int) -> socket.socket:
         return socket.create_server(("127.0.0.1", 0))
 
     def _send(self, _: object, request: bytes, descriptors: Sequence[int]) -> None:
@@ -145,7 +145,7 @@ async def test_proxy_update_does_not_encode_existing_routes(
 
     daemon, costs = HttpsProxy(tmp_path), list[Cost]()
     with contextlib.closing(Proxy()) as proxy, socket.socket() as unused:
-        ProxyProcess(unused, proxy, Pool(proxy), code_version("dataplane.proxy"))
+        ProxyProcess(unused, proxy, Pool(proxy), ProxyClient.version())
         for count in (SMALL, LARGE):
             await daemon.apply(routes(count), contents)
             costs.append(await wire.cost(daemon.apply(routes(count + 1), contents)))
