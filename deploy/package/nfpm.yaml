@@ -25,6 +25,7 @@ contents:
   - {src: /etc/ssl/certs/ca-certificates.crt, dst: /usr/lib/hivewire/python/ssl/cert.pem, type: symlink, file_info: {mode: 0777}, packager: deb}
   - {src: /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem, dst: /usr/lib/hivewire/python/ssl/cert.pem, type: symlink, file_info: {mode: 0777}, packager: rpm}
 scripts:
+  preinstall: deploy/package/before-install
   postinstall: deploy/package/after-install
   preremove: deploy/package/before-remove
   postremove: deploy/package/after-remove

@@ -113,12 +113,10 @@ def _add_environment(home: Path, machine: str) -> None:
 def _add_old_import_paths(home: Path) -> None:
     # COMPAT(0.6): its daemon uses these paths until it restarts. See deploy/package/forward.py.
     forward = (wheel.recipe() / "deploy/package/forward.py").read_bytes()
-    sidecar = "dataplane/sidecar/__main__.py"
+    entry_points = ("cluster/__init__.py", "dataplane/__init__.py", "dataplane/sidecar/__main__.py")
     for version in ("3.11", "3.12", "3.13", "3.14"):
-        old = home / f"lib/python{version}/site-packages"
-        _write(old / "cluster/__init__.py", forward)
-        _write(old / "dataplane/__init__.py", forward)
-        _link(old / sidecar, f"../../../../../site-packages/{sidecar}")
+        for name in entry_points:
+            _write(home / f"lib/python{version}/site-packages" / name, forward)
 
 
 def _add_system_files(root: Path, epoch: str) -> None:

@@ -127,17 +127,23 @@ def test_both_architectures_ship_the_same_versions():
 
 
 # COMPAT(0.6): its import path.
-def test_old_import_path_leads_to_the_new_code(tmp_path):
-    builder._add_old_import_paths(tmp_path)
-    (tmp_path / "site-packages").symlink_to(CHECKOUT)
-    old = tmp_path / "lib/python3.11/site-packages"
-    program = (
-        "import sys; sys.path.insert(0, sys.argv[1]);"
-        "import cluster.runtime.shim.zygote as a, dataplane as b; print(a.__file__, b.__file__)"
-    )
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("-c", "import sys; sys.path.insert(0, sys.argv[1]); import cluster.deleted", "{}"),
+        ("-c", "import sys; sys.path.append(sys.argv[1]); import dataplane.deleted", "{}"),
+        ("{}/dataplane/sidecar/__main__.py",),
+    ],
+)
+def test_old_daemon_starts_the_helpers_of_its_own_release(tmp_path, arguments):
+    home = tmp_path / "lib/hivewire"
+    builder._add_old_import_paths(home)
+    kept = home / "previous/lib/python3.11/site-packages"
+    for name in ("cluster/deleted.py", "dataplane/deleted.py", "dataplane/sidecar/__main__.py"):
+        builder._write(kept / name, b"import sys; print(input(), sys.argv[-1], __file__)")
+    builder._link(home / "previous/bin/python", sys.executable)
+    old = home / "lib/python3.11/site-packages"
+    command = [sys.executable, "-I", "-S", *(it.format(old) for it in arguments), "argument"]
 
-    loaded = subprocess.check_output([sys.executable, "-I", "-S", "-c", program, old], text=True)
-    assert [Path(it).relative_to(tmp_path).parts[0] for it in loaded.split()] == [
-        "site-packages"
-    ] * 2
-    assert (old / "dataplane/sidecar/__main__.py").is_file()
+    output = subprocess.check_output(command, input="input\n", text=True)
+    assert output.startswith(f"input argument {kept}/")
