@@ -6,7 +6,7 @@ See `cluster.volumes.restore_staging` for the files.
 
 import asyncio
 import errno
-from collections.abc import AsyncGenerator, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
@@ -102,7 +102,7 @@ class Target(msgspec.Struct):
 
 
 class CheckRequest(msgspec.Struct):
-    """The body of a check."""
+    """The body of a check or an installation."""
 
     others: tuple[str, ...] = ()
     """The volume names and host paths to compare with the target."""
@@ -115,13 +115,8 @@ async def check(backend: LocalNode, request: web.Request) -> web.Response:
     async with _reading(backend, request) as (copy, destination):
         describe = _check_host_path if copy.is_host_path else _check_volume
         target = await describe(backend, copy, destination)
-        if others:
-            real_paths = {it: await _real_path(backend, it) for it in others}
-            replaced = target.resolved_path or str(destination)
-            all_volumes = "" if copy.is_host_path else str(destination.parent)
-            target.overlapping = await asyncio.to_thread(
-                _overlapping, replaced, real_paths, all_volumes
-            )
+        replaced = target.resolved_path or str(destination)
+        target.overlapping = await _overlapping(backend, replaced, others)
     return json_response(target)
 
 
@@ -148,19 +143,24 @@ async def _check_host_path(backend: LocalNode, copy: CopyRequest, destination: P
     return await _check_path(backend, copy, location)
 
 
-def _overlapping(path: str, real_paths: Mapping[str, str], all_volumes: str) -> tuple[str, ...]:
-    """Return the volumes and host paths that lead to a real path, into it, or to a parent of it.
+async def _overlapping(backend: LocalNode, path: str, others: Sequence[str]) -> tuple[str, ...]:
+    """Return the volumes and host paths that lead to a real path, into it, or to a parent of it."""
+    if not others:
+        return ()
+    real_paths = {it: await _real_path(backend, it) for it in others}
+    volumes = await backend.volumes.storage.locate(backend.volumes.docker_root / "volumes")
+    return await asyncio.to_thread(_compare, path, real_paths, volumes.path)
 
-    A parent that many programs share is only a view, as monitoring and backup agents have it.
 
-    Args:
-        path: The directory that is replaced.
-        real_paths: The `_real_path` of each volume or host path.
-        all_volumes: For a volume, the directory of all volumes, which is such a view.
+def _compare(path: str, real_paths: Mapping[str, str], all_volumes: str) -> tuple[str, ...]:
+    """Return the keys of the `real_paths` that share files with a real path.
+
+    A parent that many programs share, such as the directory `all_volumes`, is only a view, as
+    monitoring and backup agents have it.
     """
     mountinfo = read_mountinfo()
     own_names = certain_aliases_of(path, mountinfo)
-    views = certain_aliases_of(all_volumes, mountinfo) if all_volumes else []
+    views = certain_aliases_of(all_volumes, mountinfo) if is_within(path, all_volumes) else []
     found = []
     for other, real in real_paths.items():
         if not real:
@@ -236,12 +236,17 @@ async def unpack(backend: LocalNode, request: web.Request) -> web.Response:
 async def install(backend: LocalNode, request: web.Request) -> web.Response:
     """Rename the target's data, and put the verified copy in its place, unless that is done."""
     store = backend.volumes
+    others = (await read_typed_body_untrusted(request, CheckRequest, "restore check")).others
     async with (
         _reading(backend, request) as (copy, destination),
         store.replacement_lock(copy.target),
     ):
         # A deposed leader may send this after another restore has taken over.
         await backend.request_removal(VolumeRemoval(copy.target, move=copy.restore))
+        # The scheduler holds back only the tasks that spell the path as the stack does.
+        replaced = copy.target if copy.is_host_path else str(destination)
+        for source in await _overlapping(backend, replaced, others):
+            raise ConflictError(f"a task or container is using it through {source}. Stop that")
         kept, name = copy.kept, copy.staging_name
         if copy.is_mount_point:
             fill = restore_staging.install_in_mount_point

@@ -9,9 +9,10 @@ import logging
 from collections.abc import Sequence
 
 from cluster.aio.waiting import wait_for_event
-from cluster.api.admin.restore_copies import CopyRequest
+from cluster.api.admin.restore_copies import CheckRequest, CopyRequest
 from cluster.api.backend.interfaces import StoreAndRemote
 from cluster.api.http.node_client import NodeApi
+from cluster.control.restores.plan import storage_in_use
 from cluster.control.restores.steps import NodeWork, node_work
 from cluster.model.errors import ClusterError, UnavailableError
 from cluster.state.changes import AdvanceRestore, RestoreStep
@@ -91,7 +92,8 @@ async def _perform(backend: StoreAndRemote, work: NodeWork) -> str:
         if node is not None:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 path = CopyRequest.of(work.restore, work.copy).path(work.step)
-                await NodeApi(backend, node).post(path, None)
+                in_use = tuple(sorted(storage_in_use(backend.snapshot(), node)))
+                await NodeApi(backend, node).post(path, CheckRequest(in_use))
             return ""
     except (ClusterError, OSError) as error:
         cause = str(error) or "its node did not respond"

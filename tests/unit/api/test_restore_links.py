@@ -8,13 +8,16 @@ import msgspec
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from cluster.api.admin import restore_copies, stack_restores
+from cluster.api.admin import restore_copies, restore_driver, stack_restores
+from cluster.control.restores.steps import NodeWork
 from cluster.control.standalone import containers
 from cluster.linux.mount_table import mount_of, read_mountinfo, read_mounts
 from cluster.model.container import Mount, MountKind
 from cluster.model.errors import ConflictError
+from cluster.model.restore import Restore
 from cluster.model.task import TaskState
-from cluster.state.changes import PutService, ReportStatus
+from cluster.state.changes import PutService, ReportStatus, RestoreStep
+from cluster.volumes import restore_staging
 from cluster.volumes.catalog import data_directory
 from cluster.volumes.store import VolumeStore
 from tests.unit.control.container_requests import make
@@ -47,8 +50,12 @@ class Site:
             self.world.apply(containers.decide(self.world.snapshot, "a", request, self.now()))
             self.world.run()
         if not is_running:
-            exited = replace(self.world.snapshot.tasks[create.id].status, state=TaskState.COMPLETE)
-            self.world.apply([ReportStatus(create.id, "a", exited)])
+            self.end_container()
+
+    def end_container(self):
+        task = self.world.snapshot.tasks[make().id]
+        exited = replace(task.status, state=TaskState.COMPLETE)
+        self.world.apply([ReportStatus(task.id, "a", exited)])
 
     def deploy(self, source, replicas=0, name="shop_db"):
         labels = IN_SHOP.replace("shop", name.partition("_")[0])
@@ -61,8 +68,7 @@ class Site:
         run(self.world, "run")
 
     async def call(self, path, value, kind):
-        request = make_mocked_request("POST", path, {"Content-Type": "application/json"})
-        request.read = AsyncMock(return_value=msgspec.json.encode(value))
+        request = request_with(path, value)
         return msgspec.json.decode((await restore_copies.check(self, request)).body, type=kind)
 
     async def transact(self, decide):
@@ -187,6 +193,36 @@ async def test_commit_is_refused_if_a_container_starts_during_the_upload(site):
     site.container(spelling(site, "docker", "staging_data"), is_running=True)
     with pytest.raises(ConflictError, match="box uses staging_data"):
         await stack_restores._commit(site, survey, record(survey))
+
+
+async def test_installation_waits_for_a_container_that_starts_after_the_commit(site, monkeypatch):
+    async def post(path, value):
+        await restore_copies.install(site, request_with(path, value))
+
+    async def install():
+        return await restore_driver._perform(site, NodeWork(restore, copy, RestoreStep.INSTALL))
+
+    monkeypatch.setattr(restore_driver, "NodeApi", lambda *_: SimpleNamespace(post=post))
+    site.snapshot = lambda: site.world.snapshot
+    site.request_removal = AsyncMock()
+    (copy,) = (await site.survey()).copies
+    restore = Restore("r", "staging", (copy,), (), "old", 0)
+    place = (site.root / "data/db", ".restore-r-0")
+    (restore_staging.create(*place, "") / "restored").touch()
+    restore_staging.seal(*place, "")
+    site.container(site.link("data/db"), is_running=True)
+    assert f"using it through {site.root}/current" in await install()
+    assert (site.root / "data/db/sub").exists()
+
+    site.end_container()
+    assert await install() == ""
+    assert (site.root / "data/db/restored").exists()
+
+
+def request_with(path, value):
+    request = make_mocked_request("POST", path, {"Content-Type": "application/json"})
+    request.read = AsyncMock(return_value=msgspec.json.encode(value))
+    return request
 
 
 def record(survey):
