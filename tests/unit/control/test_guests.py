@@ -13,7 +13,12 @@ from cluster.control import reaper
 from cluster.control.admission import check_ports
 from cluster.control.ipam import allocator
 from cluster.control.ipam.allocator import DYNAMIC_PORTS
-from cluster.control.standalone.containers import ConnectContainer, RemoveContainer, StartContainer
+from cluster.control.standalone.containers import (
+    CONTAINERS_MAX,
+    ConnectContainer,
+    RemoveContainer,
+    StartContainer,
+)
 from cluster.control.standalone.guests import AttachGuest, decide
 from cluster.dispatch.snapshot_view import cluster_info
 from cluster.model.errors import ClusterError, ForbiddenError
@@ -212,6 +217,26 @@ def test_parser_raises_only_cluster_errors(changes: dict[str, object]) -> None:
     body = {"Name": "db", "Network": "shop", "Kind": "netns", "Path": "/x", **changes}
     with contextlib.suppress(ClusterError):
         read_guest(body, TaskId("1" * 25))
+
+
+def test_ports_of_a_guest_are_limited(snapshot: Snapshot) -> None:
+    def with_ports(count: int) -> AttachGuest:
+        return request("db", *(replace(INGRESS, published_port=2000 + it) for it in range(count)))
+
+    guest = only(attached(snapshot, TRUSTED, with_ports(GUEST_PORTS_MAX)))
+    assert len(guest_ports(guest)) == GUEST_PORTS_MAX
+    for count in (GUEST_PORTS_MAX + 1, 16_384):
+        with pytest.raises(ClusterError, match="at most 48 per guest"):
+            attached(snapshot, TRUSTED, with_ports(count))
+
+
+def test_guests_of_a_node_are_limited(snapshot: Snapshot) -> None:
+    for number in range(CONTAINERS_MAX):
+        snapshot = attached(snapshot, WORKER, request(f"g{number}", number=number))
+    with pytest.raises(ClusterError, match="limit of 100"):
+        attached(snapshot, WORKER, request("next", number=1000))
+    attached(snapshot, WORKER, request("g0", number=0))  # a repeated request adds none
+    attached(snapshot, TRUSTED, request("next", number=1000))
 
 
 def with_ports_of_a_worker(snapshot: Snapshot, numbers: range) -> Snapshot:
