@@ -5,7 +5,7 @@ It fails on a damaged archive, on a nearly full disk, on metadata that it cannot
 and if the source of a move sends far more than it has measured.
 Source: xattr(7), acl(5), syncfs(2).
 """
-# ruff: noqa: PTH101, PTH102, PTH108, PTH123, PTH211
+# ruff: noqa: PTH101, PTH102, PTH108, PTH211
 
 import contextlib
 import hashlib
@@ -14,7 +14,6 @@ import os
 import stat
 import sys
 from collections.abc import Iterable, Iterator
-from typing import IO
 
 from cluster.formats.volumes.record import Action, Extents, Record
 from cluster.formats.volumes.tar_format import ArchiveReader
@@ -130,16 +129,21 @@ def _add(record: Record, extents: Extents) -> None:
             os.unlink(record.name)
     if record.hard_link:
         _link(record)
+    elif record.has_data:
+        _create_file(record, extents)
     else:
-        _create(record, extents)
-        _set_metadata(record.name, record)
+        _create_special(record)
 
 
 def _patch(record: Record, extents: Extents) -> None:
     if not stat.S_ISREG(os.lstat(record.name).st_mode):
         raise ValueError(f"invalid volume archive: {record.name!r} is not a regular file")
-    with open(record.name, "r+b") as file:
+    file = os.open(record.name, os.O_WRONLY)
+    try:
+        os.ftruncate(file, record.size_bytes)
         _write(file, record, extents)
+    finally:
+        os.close(file)
     _remove_attributes(record.name)
     _set_metadata(record.name, record)
 
@@ -163,36 +167,51 @@ def _link(record: Record) -> None:
         os.close(parent)
 
 
-def _create(record: Record, extents: Extents) -> None:
+def _create_special(record: Record) -> None:
     if stat.S_ISLNK(record.mode):
         os.symlink(record.symlink, record.name)
-    elif not record.has_data:  # a FIFO or a whiteout: the helper lacks CAP_MKNOD
+    else:  # a FIFO or a whiteout: the helper lacks CAP_MKNOD
         os.mknod(record.name, stat.S_IFMT(record.mode))
-    else:
-        with open(record.name, "xb") as file:
-            _write(file, record, extents)
+    _set_metadata(record.name, record)
 
 
-def _write(file: IO[bytes], record: Record, extents: Extents) -> None:
-    file.truncate(record.size_bytes)
+def _create_file(record: Record, extents: Extents) -> None:
+    """Create a regular file. For a small one, each system call is a large part of the time."""
+    file = os.open(record.name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        if _write(file, record, extents) != record.size_bytes:  # it ends with a hole
+            os.ftruncate(file, record.size_bytes)
+        _set_metadata(file, record)
+    finally:
+        os.close(file)
+
+
+def _write(file: int, record: Record, extents: Extents) -> int:
+    """Write the extents, and return the offset at which the last one ends."""
+    end = 0
     for offset, data in extents:
         if offset + len(data) > record.size_bytes:
             raise ValueError(f"file {record.name!r} is larger than its stated size")
         check_space(".", len(data))
-        file.seek(offset)
-        file.write(data)
+        written = 0
+        while written < len(data):
+            written += os.pwrite(file, data[written:], offset + written)
+            end = offset + written
+    return end
 
 
-def _set_metadata(name: str, record: Record) -> None:
+def _set_metadata(file: str | int, record: Record) -> None:
+    """Apply a record to a name or a descriptor."""
+    follows = isinstance(file, int)  # Python requires this for a descriptor
     try:
         # do this first, because it clears setuid bits and capabilities
-        os.lchown(name, record.uid, record.gid)
+        os.chown(file, record.uid, record.gid, follow_symlinks=follows)
     except OSError as error:
         reason = f"failed to set owner {record.uid}:{record.gid} (if rootless, see /etc/subuid)"
         raise OSError(error.errno, reason, record.name) from error
     for key, value in record.attributes.items():
-        os.setxattr(name, key, bytes.fromhex(value), follow_symlinks=False)
+        os.setxattr(file, key, bytes.fromhex(value), follow_symlinks=follows)
     if not stat.S_ISLNK(record.mode):
-        os.chmod(name, stat.S_IMODE(record.mode))
+        os.chmod(file, stat.S_IMODE(record.mode))
     atime_ns = record.mtime_ns if record.atime_ns is None else record.atime_ns
-    os.utime(name, ns=(atime_ns, record.mtime_ns), follow_symlinks=False)
+    os.utime(file, ns=(atime_ns, record.mtime_ns), follow_symlinks=follows)
