@@ -16,6 +16,7 @@ import contextlib
 import os
 import stat
 import time
+from collections import deque
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -91,13 +92,16 @@ class Mirror:
     Args:
         seed: For the hashes. It is random, so that no stored content can be made to hide a change.
         keeps_atime: Whether members have access times.
-        avoids_cache: Whether to read new files from the disk, in order to verify them.
+        only_verifies: Whether only `digest` is needed. New regular files are then read from the
+            disk instead of the cache, and yield no members.
     """
 
-    def __init__(self, seed: int, *, keeps_atime: bool = False, avoids_cache: bool = False) -> None:
+    def __init__(
+        self, seed: int, *, keeps_atime: bool = False, only_verifies: bool = False
+    ) -> None:
         self._seed = seed
         self._keeps_atime = keeps_atime
-        self._avoids_cache = avoids_cache
+        self._only_verifies = only_verifies
         self._encoder = ChangeEncoder()
         self._root: _Directory | None = None
         self._linkable: dict[int, _File] = {}
@@ -298,11 +302,14 @@ class Mirror:
         if file is None:
             yield from encode_member(path, record)
             return
-        if self._avoids_cache:
+        if self._only_verifies:
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
         spans = find_spans(file, record.size_bytes)
         chunks = read_chunks(file, spans, record.size_bytes)
-        yield from encode_member(path, record, spans, data(chunks))
+        if self._only_verifies:
+            deque(data(chunks), maxlen=0)
+        else:
+            yield from encode_member(path, record, spans, data(chunks))
 
     def _link(self, parent: _Directory, record: Record, known: _File) -> Iterator[bytes]:
         """Make the record's name refer to `known`, unless it already does."""

@@ -164,7 +164,7 @@ class _Session:
         self._settle_ns = TICK_NS_MAX if is_staged else SETTLE_S * 10**9
         self._settled_ns = 0
         keeps_atime = role is Role.MOVE or manifest["format"] == SINGLE_PASS_FORMAT
-        self._mirror = Mirror(seed, keeps_atime=keeps_atime, avoids_cache=is_staged)
+        self._mirror = Mirror(seed, keeps_atime=keeps_atime, only_verifies=is_staged)
         self._writer = ArchiveWriter(json.dumps(manifest).encode())
         self._has_started = False
         self._held: deque[bytes] = deque()
