@@ -184,6 +184,24 @@ class Node:
         name = node if known is None else node_name(known)
         return await self._require_manager().nodes.connect(node, name)
 
+    async def connect_own_api(self) -> socket.socket:
+        """Return a socket that is connected to this manager's API socket.
+
+        Raises:
+            UnavailableError: If this node is not a manager, or the connection fails.
+        """
+        self._require_manager()
+        path = str(self._config.api_socket)
+        try:
+            with contextlib.ExitStack() as stack:
+                api = stack.enter_context(socket.socket(socket.AF_UNIX))
+                api.setblocking(False)
+                await asyncio.get_running_loop().sock_connect(api, path)
+                stack.pop_all()
+        except OSError as error:
+            raise UnavailableError(f"failed to connect to {path}: {error}") from error
+        return api
+
     def open_transfer(self) -> AbstractContextManager[None]:
         """Return a context during which a CA rotation waits for this node."""
         return nullcontext() if self._member is None else self._member.requests.transfer()

@@ -322,6 +322,10 @@ class MemoryBackend:
     async def connect_node(self, node: NodeId) -> socket.socket:
         raise UnavailableError(f"no manager reaches node {node}")
 
+    async def connect_own_api(self) -> socket.socket:
+        assert self._membership.node
+        return await self.connect_node(self._membership.node)
+
     def open_transfer(self) -> AbstractContextManager[None]:
         return nullcontext()
 

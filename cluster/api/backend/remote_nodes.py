@@ -50,6 +50,14 @@ class RemoteNodes(NodeContext, Protocol):
         """
         ...
 
+    async def connect_own_api(self) -> socket.socket:
+        """Return a socket connected to this manager's own API, without a tunnel.
+
+        Raises:
+            UnavailableError: If this node is not a manager, or the connection fails.
+        """
+        ...
+
     def open_transfer(self) -> AbstractContextManager[None]:
         """Return a context during which a CA rotation waits for this node. See `transfers`."""
         ...

@@ -9,6 +9,7 @@ original client's connection.
 """
 
 import asyncio
+import socket
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
@@ -143,9 +144,13 @@ async def open_node_call(backend: RemoteNodes, node: NodeId) -> AsyncGenerator[N
     Raises:
         ClusterError: If this node is not a manager, or no manager can reach the given node.
     """
-    reader, writer = await asyncio.open_unix_connection(
-        sock=await backend.connect_node(node), limit=READ_BYTES_MAX
-    )
+    async with _call_over(await backend.connect_node(node), node) as call:
+        yield call
+
+
+@asynccontextmanager
+async def _call_over(connection: socket.socket, node: NodeId) -> AsyncGenerator[NodeCall]:
+    reader, writer = await asyncio.open_unix_connection(sock=connection, limit=READ_BYTES_MAX)
     try:
         yield NodeCall(node, reader, writer)
     finally:
@@ -212,7 +217,7 @@ class NodeApi:
             UnavailableError: If the connection fails or the response is invalid.
         """
         headers = {"Transfer-Encoding": "chunked", "Content-Type": content_type} if body else {}
-        async with open_node_call(self._backend, self.id) as call:
+        async with _call_over(await self._connect(), self.id) as call:
             with ungrouped():
                 # A node whose disk is full responds during the upload.
                 async with asyncio.TaskGroup() as group:
@@ -248,6 +253,16 @@ class NodeApi:
             return msgspec.json.decode(data, type=kind)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UnavailableError(f"node {self.name} sent an invalid response") from error
+
+    async def _connect(self) -> socket.socket:
+        """Connect to the node. A tunnel to this very node would double the cost of a transfer.
+
+        `open_node_call` needs the tunnel even then, because its callers go on writing after the
+        response has begun. If the node stops reading, asyncio would discard the unread output.
+        """
+        if self.id == self._backend.membership().node:
+            return await self._backend.connect_own_api()
+        return await self._backend.connect_node(self.id)
 
     async def _status(self, call: NodeCall) -> int:
         try:

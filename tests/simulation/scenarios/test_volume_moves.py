@@ -1,9 +1,12 @@
 """Volume moves and removals that are interrupted."""
 
+from unittest.mock import patch
+
 import pytest
 
 from cluster.cli.root import main
 from cluster.client.errors import CliError, DaemonUnreachableError
+from cluster.dispatch.reverse_tunnel import TunnelBroker
 from cluster.volumes.catalog import data_directory
 from tests.e2e.lab import wait_until
 from tests.simulation.simulator.launcher import simulated
@@ -76,3 +79,23 @@ def test_printed_commands_work_when_nodes_share_a_name(world: World) -> None:
 
     m1.hivewire("volume create data")
     assert second in m1.hivewire(f"volume move data {first}", status=1)
+
+
+@simulated
+def test_manager_opens_no_tunnel_to_itself_when_it_moves_its_own_volume(world: World) -> None:
+    m1, w1 = SimulatedCluster.form(world, managers=1, workers=1).nodes
+    worker = m1.hivewire("node inspect --format {{.ID}} w1")
+    m1.hivewire("volume create data")
+    (data_directory(m1.data_root, "data") / "rows").write_text("precious")
+
+    original = TunnelBroker.connect
+    query = {"volume": "data", "from": "m1", "to": "w1"}
+    with (
+        patch.object(TunnelBroker, "connect", autospec=True, side_effect=original) as connect,
+        world.machines["m1"].client.stream(
+            "/hivewire/volume-moves", query, method="POST"
+        ) as response,
+    ):
+        response.read()
+    assert (data_directory(w1.data_root, "data") / "rows").read_text() == "precious"
+    assert {it.args[1] for it in connect.call_args_list} == {worker}
