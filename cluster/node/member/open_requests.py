@@ -13,7 +13,7 @@ FINISH_S = 10.0
 """Maximum wait for open requests. It covers an election, which another manager's restart causes."""
 POLL_S = 0.05
 TRANSFER_HOLD_S = 6 * 3600.0
-"""Maximum time for which one transfer delays a CA rotation, because its client may have stalled."""
+"""Maximum time for which transfers delay a CA rotation, and the age at which one stops counting."""
 
 
 class OpenRequests:

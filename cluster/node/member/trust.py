@@ -2,7 +2,7 @@
 
 A new role or the removal of a root CA requires new TLS contexts, so the member restarts. Tasks keep
 running. That restart would cut an export or restore, so a node that serves one postpones its switch
-to the new root, without which the rotation cannot end.
+to the new root, without which the rotation cannot end, for at most `TRANSFER_HOLD_S`.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from cluster.formats.pki.certificates import PeerIdentity, issuer_digest
 from cluster.formats.pki.errors import CertificateError
 from cluster.model.assignment import ClusterInfo
 from cluster.model.node import NodeDescription, Role
+from cluster.node.member.open_requests import TRANSFER_HOLD_S
 
 logger = logging.getLogger(__name__)
 
@@ -74,6 +75,8 @@ class TrustManager:
         """The desired role, according to the managers."""
         self._issuer: bytes = b""
         """Digest of the root CA that should sign this node's certificate; empty until known."""
+        self._outdated_at: float | None = None
+        """The monotonic time since which that has not been the issuer of its certificate."""
         self._roots = credentials.ca
         """The root CAs that this node should trust. It does so once it has saved them."""
         self._loaded_roots = credentials.ca
@@ -154,7 +157,14 @@ class TrustManager:
         self._restart_member()
 
     def _is_issuer_current(self) -> bool:
-        return self._issuer in (b"", self._own_issuer()) or self._has_transfers()
+        if self._issuer in (b"", self._own_issuer()):
+            self._outdated_at = None
+            return True
+        now = asyncio.get_running_loop().time()
+        if self._outdated_at is None:
+            self._outdated_at = now
+        # Without a limit of its own, overlapping transfers could keep the old root valid forever.
+        return self._has_transfers() and now - self._outdated_at < TRANSFER_HOLD_S
 
     def _own_issuer(self) -> bytes:
         return issuer_digest(self._credentials.certificate, self._credentials.ca)
