@@ -13,6 +13,7 @@ from cluster.images.peers import fetch, keeper, manifests
 from cluster.linux import free_space
 from cluster.model import local_image
 from cluster.node.manager import backup_schedule, image_copies
+from cluster.node.member import open_requests
 from cluster.volumes import archive as volume_archive
 from cluster.volumes import snapshot, store
 from docs.generate.limit_rows import Sections, duration, size
@@ -69,6 +70,11 @@ SECTIONS: Sections = {
             "Wait for a dependency after `stack restore`",
             duration(steps.START_TIMEOUT_S),
             "Then the service starts anyway.",
+        ),
+        (
+            "Wait of a CA rotation for exports, restores and moves",
+            duration(open_requests.TRANSFER_HOLD_S),
+            "Then those that still run fail.",
         ),
         ("Retry of a backup to `backup-dir`", duration(backup_schedule.RETRY_S)),
     ],
