@@ -16,6 +16,17 @@ COMPLETED_WARNING = (
     "it does not run, because it had completed on the restored data. If it has new work, "
     "such as migrations that are newer than the export, run `hivewire service update --force {}`"
 )
+TRIAL_WARNING = (
+    "it may not run, because it had completed on the restored data, and a rebuild of its tag does "
+    "not repeat it. The deployment then prints the command that runs it"
+)
+
+
+def image_at_completion(spec: ServiceSpec, snapshot: Snapshot) -> str | None:
+    """Return the image with which a new one-off task had completed on restored data, if it had."""
+    if spec.purpose is not Purpose.ONE_OFF or spec.is_scheduled:
+        return None
+    return completed_image(snapshot, spec.labels.get(STACK_LABEL, ""), spec.name)
 
 
 def starts_completed(spec: ServiceSpec, snapshot: Snapshot, *, follows_image: bool) -> bool:
@@ -26,9 +37,7 @@ def starts_completed(spec: ServiceSpec, snapshot: Snapshot, *, follows_image: bo
         snapshot: The state before its creation.
         follows_image: Whether its client says that it runs for each new image, as a migration does.
     """
-    if spec.purpose is not Purpose.ONE_OFF or spec.is_scheduled:
-        return False
-    old = completed_image(snapshot, spec.labels.get(STACK_LABEL, ""), spec.name)
+    old = image_at_completion(spec, snapshot)
     if old is None:
         return False
     new = spec.task.image

@@ -17,7 +17,12 @@ from cluster.api.admission.ineffective_settings import check_effects
 from cluster.api.admission.moved_tags import check_moved_tag
 from cluster.api.admission.port_checks import check_addresses_are_kept
 from cluster.api.admission.renamed_services import check_renamed, with_deployment
-from cluster.api.admission.restored_tasks import COMPLETED_WARNING, starts_completed
+from cluster.api.admission.restored_tasks import (
+    COMPLETED_WARNING,
+    TRIAL_WARNING,
+    image_at_completion,
+    starts_completed,
+)
 from cluster.api.admission.service_changes import create_change, spec_warnings, update_change
 from cluster.api.admission.service_warnings import rollback_warnings
 from cluster.api.backend.interfaces import StoreLocalAndRemote
@@ -148,12 +153,13 @@ class Admission:
         unclaimed = unclaimed_volumes(granted.spec, latest)
         bindings = [it for it in self.bindings if it.binding.volume in unclaimed]
         warnings = self.warnings + login_warnings
-        # A trial does not know the digests of builds, so it assumes that each task runs.
-        is_created = isinstance(self.request.subject, Service) and self.request.committed is None
-        follows_image = self.request.follows_image
-        if is_created and starts_completed(granted.spec, latest, follows_image=follows_image):
-            granted = replace(granted, starts_completed=True)
-            warnings.append(COMPLETED_WARNING.format(granted.spec.name))
+        if isinstance(self.request.subject, Service) and image_at_completion(granted.spec, latest):
+            if self.request.committed is not None:
+                # A trial does not know the digests of builds, so it assumes that each task runs.
+                warnings.append(TRIAL_WARNING)
+            elif starts_completed(granted.spec, latest, follows_image=self.request.follows_image):
+                granted = replace(granted, starts_completed=True)
+                warnings.append(COMPLETED_WARNING.format(granted.spec.name))
         secrets: list[RelabelFile] = []
         # A rollback undoes a whole update, which the next deployment may repeat with a fix.
         if not self.request.is_rollback:
