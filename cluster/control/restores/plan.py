@@ -20,7 +20,7 @@ from cluster.control.slots import exited_replicas
 from cluster.control.volumes.callers import stop_commands
 from cluster.control.volumes.exports import path_on_node
 from cluster.control.volumes.hidden_data import replica_mounts
-from cluster.formats.images.reference import parse_reference
+from cluster.formats.images.reference import is_same_tag, parse_reference
 from cluster.formats.releases.stop_order import stop_stages
 from cluster.formats.volumes.stack_archive import ExportedVolume, StackManifest
 from cluster.model.container import is_container_image
@@ -115,7 +115,7 @@ def plan_restore(
         (
             *_notes(snapshot, copies, destinations, members),
             *_version_notes(manifest, names, members, images),
-            *_image_notes(manifest, options, names, members),
+            *_image_notes(snapshot, manifest, options, names, members),
         ),
         {name: image for name, image in completed.items() if copies and name not in members},
     )
@@ -478,13 +478,20 @@ def _version_notes(
 
 
 def _image_notes(
-    manifest: StackManifest, options: RestoreOptions, names: Names, members: Mapping[str, Service]
+    snapshot: Snapshot,
+    manifest: StackManifest,
+    options: RestoreOptions,
+    names: Names,
+    members: Mapping[str, Service],
 ) -> Iterator[str]:
     """Name the archive's images that only a tag can give to a service. The archive sets none."""
     writers = {it.service for volume in manifest.volumes for it in volume.replicas}
     others = (it for it in manifest.services if it.name not in writers)
     images = {it.image for it in others if names.service(it.name) not in members}
+    foreign = [it for it in snapshot.services.values() if _stack(it) != options.stack]
     for image in () if options.keeps_images else sorted(images.intersection(manifest.images)):
+        if any(is_same_tag(image, it.spec.task.image) for it in foreign):
+            continue  # the next deployment of that stack could get the old image
         reference = parse_reference(image)
         yield (
             f"To deploy {reference.tagged.familiar()} without building or loading it, run "
