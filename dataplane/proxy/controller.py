@@ -13,7 +13,7 @@ import asyncio
 import logging
 import operator
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import ExitStack
 from dataclasses import replace
@@ -32,6 +32,7 @@ from dataplane.proxy.routes import (
     Credential,
     ProcessLimits,
     ProtocolMode,
+    ProxyBackend,
     ProxyConfig,
     ProxyPort,
     ProxyRoute,
@@ -86,6 +87,7 @@ class ProxyController(SidecarController):
         self._held: frozenset[int] = frozenset()
         """Ports that the proxy listens on."""
         self._desired: _DesiredState = ((), {}, None, False)
+        self._config = NO_CONFIG
         self._sender = Sender(NO_CONFIG, encode_config, SystemRandom())
         self._memo = Memo()
         self._handover: socket.socket | None = None
@@ -216,7 +218,8 @@ class ProxyController(SidecarController):
         credentials = self._memo.each("", _unchanged, dict(credentials))
         served = self._with_digests(ports, credentials)
         keys = {it.digest: it for it in credentials.values()}
-        self._sender.set(ProxyConfig(served, keys, transparency, keeps_hostnames))
+        self._config = ProxyConfig(served, keys, transparency, keeps_hostnames)
+        self._sender.set(self._config)
         is_needed = any(port.is_listening for port in ports)
         self._is_served = False
         self._configure_worker = None
@@ -313,7 +316,14 @@ class ProxyController(SidecarController):
         is_routed = any(route.mode is ProtocolMode.ROUTED for route in routes)
         if is_routed and self._handover is not None and self._handover.fileno() >= 0:
             process.set_handover(self._handover)
-        process.update(self._sender, sockets)
+        sender = self._sender
+        # COMPAT(0.6): its proxy would serve and restrict only the first port of a range.
+        ranges = [port for port in self._desired[0] if port.count > 1]
+        if ranges and not process.status().has_ranges:
+            ports = (it for port in self._config.ports.values() for it in _single_ports(port))
+            sender = Sender(NO_CONFIG, encode_config, SystemRandom())
+            sender.set(replace(self._config, ports={it.port: it for it in ports}))
+        process.update(sender, sockets)
 
     def _with_digests(
         self, ports: Sequence[ProxyPort], credentials: Mapping[str, Credential]
@@ -368,6 +378,19 @@ def _bind(
         except OSError as error:
             unavailable[number] = str(error)
     return listeners
+
+
+def _single_ports(port: ProxyPort) -> Iterator[ProxyPort]:
+    """Yield the ports of a range, each with a route of its own, or else `port` itself."""
+    if port.count == 1:
+        yield port
+        return
+    (route,) = port.routes
+    protocol, first = protocol_and_port(port.port)
+    for offset in range(port.count):
+        backends = tuple([ProxyBackend(it.address, it.port + offset) for it in route.backends])
+        own = replace(route, name=f":{first + offset}/{protocol}", backends=backends)
+        yield replace(port, port=port.port + offset, routes=(own,), count=1)
 
 
 def _name(port: int) -> str:

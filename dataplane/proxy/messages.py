@@ -141,6 +141,8 @@ class ProxyStatus:
     """Whether a worker has exited unexpectedly since the previous SCALE request."""
     is_out_of_sync: bool = False
     """Whether the process lacks the configuration that an APPLY request is based on."""
+    has_ranges: bool = False
+    """Whether the process reads `ProxyPort.count`. COMPAT(0.6): its proxy does not."""
 
 
 decode_status = replies.decoder(ProxyStatus, "status reply from the HTTPS proxy")

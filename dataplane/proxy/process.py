@@ -161,7 +161,7 @@ class ProxyProcess:
                 pass
         routes = self._proxy.stats() if request.command is Command.COUNTERS else ()
         status = ProxyStatus(
-            self._proxy.ports, routes, self._version, is_out_of_sync=not is_in_sync
+            self._proxy.ports, routes, self._version, is_out_of_sync=not is_in_sync, has_ranges=True
         )
         return msgspec.json.encode(status), attached
 

@@ -32,3 +32,15 @@ def release_ports() -> None:
     """End the reservations of this process, after a test."""
     while _reservations:
         os.close(_reservations.pop())
+
+
+def free_range(count: int) -> int:
+    """Return the first of `count` consecutive free ports."""
+    while True:
+        first = free_port(PORTS[: len(PORTS) - count + 1])
+        try:
+            for following in range(first + 1, first + count):
+                free_port(range(following, following + 1))
+        except AssertionError:
+            continue
+        return first

@@ -18,7 +18,7 @@ from dataplane.proxy.controller import ProxyController
 from dataplane.proxy.routes import UDP, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from tests.support.deadlines import DEADLINE_S
 from tests.unit.dataplane.proxy.echo_connections import FRIENDS, STRANGER
-from tests.unit.free_port import PORTS, free_port
+from tests.unit.free_port import free_range
 
 FRONT, BACK = "127.0.0.1", "127.0.0.9"
 
@@ -32,15 +32,7 @@ async def controller(tmp_path: Path) -> AsyncGenerator[ProxyController]:
 
 @pytest.fixture
 def first() -> int:
-    """Return the first of three consecutive free ports."""
-    while True:
-        port = free_port(PORTS[:-2])
-        try:
-            for following in (port + 1, port + 2):
-                free_port(range(following, following + 1))
-        except AssertionError:
-            continue
-        return port
+    return free_range(3)
 
 
 def ports(first: int, count: int, flag: int = 0, access: Access = OPEN) -> ProxyPort:

@@ -12,20 +12,22 @@ import dns.asyncquery
 import dns.message
 import pytest
 
+from dataplane.access import OPEN, Access
 from dataplane.dns.server import Sockets, open_listening_sockets
 from dataplane.dns.sidecar.client import DnsClient, socket_path
 from dataplane.dns.sidecar.controller import DnsController
 from dataplane.proxy.client import ProxyClient
 from dataplane.proxy.controller import ProxyController
-from dataplane.proxy.routes import ProcessLimits, ProtocolMode, ProxyPort, ProxyRoute
+from dataplane.proxy.routes import ProcessLimits, ProtocolMode, ProxyBackend, ProxyPort, ProxyRoute
 from dataplane.sidecar.spawn import kill, process_id
 from dataplane.wireguard.client import WireGuardClient
 from dataplane.wireguard.messages import WireGuardPeer
 from tests.support import previous_release
 from tests.unit.dataplane.dns.sample_plan import PLAN
 from tests.unit.dataplane.proxy.authority import authority
+from tests.unit.dataplane.proxy.echo_connections import FRIENDS, STRANGER
 from tests.unit.dataplane.proxy.site import LOOPBACK, Site, answering, replica
-from tests.unit.free_port import free_port
+from tests.unit.free_port import free_port, free_range
 from tests.unit.polling import wait_until
 
 TIMEOUT_S = 30.0
@@ -130,6 +132,35 @@ async def test_proxy_is_replaced_without_closing_a_connection(
             assert new.is_current()
             await wait_until(lambda: new.stats()[0].connections == 1)
         await site.close()
+
+
+async def test_old_proxy_serves_and_restricts_every_port_of_a_range(
+    release: Path, directory: Path
+) -> None:
+    def ports(access: Access) -> list[ProxyPort]:
+        backends = (ProxyBackend(IPv4Address("127.0.0.9"), first),)
+        route = ProxyRoute(":range", backends, ProtocolMode.PLAIN, access=access)
+        return [ProxyPort(first, (route,), address=LOOPBACK, count=2)]
+
+    run_in(release, START_PROXY, directory)
+    first, path = free_range(2), directory / ProxyClient.socket_name
+    old_pid = process_id(path)
+    controller = ProxyController(directory)
+    assert await controller.apply(ports(OPEN), {}, None, keeps_hostnames=True) == {first, first + 1}
+    assert process_id(path) == old_pid
+    with (
+        socket.create_server(("127.0.0.9", first + 1)) as server,
+        socket.create_connection((LOOPBACK, first + 1), TIMEOUT_S, (STRANGER, 0)) as client,
+    ):
+        server.settimeout(TIMEOUT_S)
+        with server.accept()[0] as accepted:
+            await controller.apply(ports(OPEN), {}, None)
+            assert process_id(path) != old_pid
+            accepted.send(b"!")
+            assert client.recv(1) == b"!"
+            await controller.apply(ports(FRIENDS), {}, None)
+            with pytest.raises(ConnectionResetError):
+                client.recv(1)
 
 
 def test_wireguard_sidecar_accepts_requests_of_this_release(release: Path, directory: Path) -> None:
