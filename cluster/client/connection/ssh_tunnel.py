@@ -24,6 +24,7 @@ from typing import IO
 
 from cluster.client.connection.concurrency import ReadThread
 from cluster.client.connection.ssh_address import SshAddress
+from cluster.client.connection.ssh_config import read_ssh_config, session_options
 from cluster.client.connection.termination import call_before_termination
 from cluster.client.errors import DaemonUnreachableError
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
@@ -62,6 +63,7 @@ class SshTunnel:
         self._forward = f"-L{self._socket}:{address.socket or SYSTEM_API_SOCKET}"
         self._lock = threading.Lock()
         self._sharing: list[str] = []
+        self._session: list[str] = []
         self._ssh: subprocess.Popen[bytes] | None = None
         self.is_forwarded: bool | None = None
         """Whether the forwarded socket works, or None until the daemon has answered."""
@@ -96,7 +98,8 @@ class SshTunnel:
 
     def _command(self, *options: str) -> list[str]:
         timeout = f"-oConnectTimeout={self._address.timeout_s}"
-        return ["ssh", *_OPTIONS, timeout, *self._sharing, *options, *self._address.arguments()]
+        common = [*_OPTIONS, *self._session, timeout, *self._sharing]
+        return ["ssh", *common, *options, *self._address.arguments()]
 
     def _log_in(self) -> None:
         """Start ssh, and wait until it has authenticated. It prompts on the terminal if needed."""
@@ -106,7 +109,11 @@ class SshTunnel:
         for path in (self._socket, log, control):
             path.unlink(missing_ok=True)
         self.is_forwarded = None
-        self._sharing = [] if self._has_own_sharing() else ["-S", str(control)]
+        config = read_ssh_config(self._address.arguments())
+        self._session = session_options(config)
+        # If the SSH configuration shares connections, that may save the login.
+        has_own_sharing = "controlpath" in config and config.get("controlmaster") == "auto"
+        self._sharing = [] if has_own_sharing else ["-S", str(control)]
         master = ["-oControlMaster=yes", "-oControlPersist=no"] if self._sharing else []
         # Ctrl-C also ends ssh. A request that cleans up afterward must not ask for a password.
         is_exiting = isinstance(sys.exception(), KeyboardInterrupt | SystemExit)
@@ -122,13 +129,6 @@ class SshTunnel:
             time.sleep(_POLL_PERIOD_S)
         reason = _last_lines(log.read_bytes()) if log.exists() else ""
         raise self._failure(reason or f"ssh exited with status {self._ssh.returncode}")
-
-    def _has_own_sharing(self) -> bool:
-        """Return whether the SSH configuration shares connections, which may save the login."""
-        command = ["ssh", "-G", *self._address.arguments()]
-        lines = subprocess.run(command, capture_output=True, check=False).stdout.splitlines()
-        has_path = any(line.startswith(b"controlpath ") for line in lines)
-        return has_path and b"controlmaster auto" in lines
 
     def _probe(self) -> bool:
         """Return true if the daemon answers through forwarding, or false if through `dial-stdio`.

@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
+from cluster.client.connection.ssh_config import read_ssh_config, session_options
 from cluster.client.errors import CliError
 from cluster.linux.default_paths import SYSTEM_API_SOCKET
 
@@ -116,7 +117,8 @@ def connect(
         raise CliError("ssh is not on PATH: install the package openssh-client")
     # Not in TMPDIR: a socket's path has at most 107 bytes.
     with tempfile.TemporaryDirectory(prefix="hivewire-", dir="/tmp") as directory:
-        options = (f"-o{option}" for option in _OPTIONS)
+        options = [f"-o{option}" for option in _OPTIONS]
+        options += session_options(read_ssh_config([*arguments, "--", name]))
         ssh = ("ssh", *arguments, *_ISOLATION, "-S", f"{directory}/ssh", *options)
         try:
             yield _become_root(RemoteShell(name, ssh), ask_password)
