@@ -245,6 +245,12 @@ class LogDriver(Struct, frozen=True, omit_defaults=True):
     options: tuple[tuple[str, str], ...] = ()
     """The validated options of the driver, sorted by name."""
 
+    @property
+    def since(self) -> Since | None:
+        """The protocol level that the nodes need to use these options."""
+        is_numeric = dict(self.options).get("syslog-facility", "").isdigit()
+        return Since(4, "a numeric syslog-facility") if is_numeric else None
+
 
 class ContainerOptions(Struct, frozen=True, omit_defaults=True):
     """Less common container settings, such as capabilities, ulimits and sysctls."""

@@ -21,6 +21,7 @@ _FACILITIES = {
     "kern": 0, "user": 1, "mail": 2, "daemon": 3, "auth": 4, "syslog": 5, "lpr": 6, "news": 7,
     "uucp": 8, "cron": 9, "authpriv": 10, "ftp": 11,
     **{f"local{number}": 16 + number for number in range(8)},
+    **{str(number): number for number in range(24)},
 }  # fmt: skip
 _CHOICES = {
     "mode": ("non-blocking",),

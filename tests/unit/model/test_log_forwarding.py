@@ -7,7 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.model.errors import InvalidArgumentError
+from cluster.model.container import LogDriver
+from cluster.model.errors import FailedPreconditionError, InvalidArgumentError
+from cluster.model.protocol_level import check_features
 from cluster.model.syntax.log_forwarding import (
     FORWARDING_OPTIONS,
     check_forwarding,
@@ -38,6 +40,7 @@ def test_syslog_address_is_parsed(address: str, receiver: tuple[str, str, int]) 
         ("syslog-address", "udp://logs.test:0"),
         ("syslog-address", "unix://relative"),
         ("syslog-facility", "local8"),
+        ("syslog-facility", "24"),
         ("syslog-format", "json"),
         ("syslog-tls-cert", "/cert.pem"),
         ("mode", "blocking"),
@@ -48,6 +51,16 @@ def test_syslog_address_is_parsed(address: str, receiver: tuple[str, str, int]) 
 def test_unsupported_option_is_rejected_by_name(key: str, value: str) -> None:
     with pytest.raises(InvalidArgumentError, match=key):
         check_forwarding("syslog", {key: value})
+
+
+@pytest.mark.parametrize("number", [0, 12, 23])
+def test_numeric_facility_is_accepted_once_all_nodes_can_use_it(number: int) -> None:
+    options = {"syslog-facility": str(number)}
+    check_forwarding("syslog", options)
+    assert syslog_facility(options) == number
+    check_features(LogDriver("syslog", options=(("syslog-facility", "local0"),)), 3)
+    with pytest.raises(FailedPreconditionError, match="numeric syslog-facility"):
+        check_features(LogDriver("syslog", options=tuple(options.items())), 3)
 
 
 VALUES = st.text() | st.sampled_from(["udp://", "unix:///", "{{.Name}}"]).flatmap(
