@@ -11,7 +11,7 @@ from cluster.formats.engine_api.generic_resources import generic_resources_view
 from cluster.formats.engine_api.health import health_check_view
 from cluster.formats.engine_api.mounts import mount_view
 from cluster.formats.engine_api.node_network import NODE_NETWORK_IDS, dns_options_view
-from cluster.formats.engine_api.service_defaults import normalized_spec, replace_network_targets
+from cluster.formats.engine_api.service_defaults import replace_network_targets
 from cluster.formats.engine_api.service_spec import stored_json
 from cluster.formats.engine_api.updates import update_config_view, update_status_view
 from cluster.formats.engine_api.values import nanoseconds, timestamp
@@ -141,7 +141,7 @@ def _certificate(certificate: AcmeCertificate, now: float) -> Json:
 
 def spec_view(spec: ServiceSpec, *, insert_defaults: bool = False) -> Json:
     """Return a service spec as Swarm would store it, optionally with all default values."""
-    view = normalized_spec(stored_json(spec))
+    view = stored_json(spec)
     replace_network_targets(view, lambda text: NODE_NETWORK_IDS.get(text, text))
     if not insert_defaults:
         return view

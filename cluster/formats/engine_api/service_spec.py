@@ -18,7 +18,7 @@ from cluster.formats.engine_api.node_network import (
     find_node_network,
     split_networks,
 )
-from cluster.formats.engine_api.port_lists import with_ranges, without_ranges
+from cluster.formats.engine_api.port_lists import COUNT, with_ranges, without_ranges
 from cluster.formats.engine_api.request_keys import (
     SERVICE_SPEC,
     canonical,
@@ -319,12 +319,16 @@ def with_port_ranges(spec: ServiceSpec) -> ServiceSpec:
 
 
 def stored_json(spec: ServiceSpec) -> Json:
-    """Return a service spec as its client has sent it, with each port listed."""
+    """Return a service spec as its client has sent it, normalized, and with each port listed."""
     value = as_object(msgspec.json.decode(spec.docker)) or {}
-    for endpoint in objects_at(value, "EndpointSpec"):
-        if ports := objects_at(endpoint, "Ports"):
+    view = normalized_spec(value)  # before ranges are expanded, because clients poll services
+    stored = objects_at(value, "EndpointSpec", "Ports")
+    if any(COUNT in port for port in stored):
+        for endpoint in objects_at(view, "EndpointSpec"):
+            pairs = zip(objects_at(endpoint, "Ports"), stored, strict=True)
+            ports = [port | {COUNT: entry.get(COUNT, 1)} for port, entry in pairs]
             endpoint["Ports"] = without_ranges(ports)
-    return value
+    return view
 
 
 def with_network_ids(spec: ServiceSpec, ids: Mapping[str, NetworkId]) -> ServiceSpec:
