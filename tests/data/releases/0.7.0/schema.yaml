@@ -446,7 +446,7 @@ cluster.dispatch.messages.FullAssignment:
 cluster.dispatch.messages.Heartbeat:
   allowance_s: [float(ge=0 le=30.0), true, null]
   conditions: [frozenset(Condition), true, null]
-  faults: [vartuple(Fault max_length=560), true, null]
+  faults: [vartuple(Fault max_length=592), true, null]
   is_restarting: [bool, true, null]
   number: [int, false, null]
 cluster.dispatch.messages.HeartbeatAck:
@@ -655,6 +655,7 @@ cluster.images.catalog.Entry:
   is_unconfirmed: [bool, true, null]
   manifest: [str, false, null]
   name: [str, false, null]
+  nested_indexes: [vartuple(str), true, null]
 cluster.images.leases._Copies:
   images: [list(str), false, null]
 cluster.linux.file_tree.TreeUsage:
@@ -987,6 +988,8 @@ cluster.model.faults.FaultKind:
   NO_RESPONSES: ['''no-responses''', false, null]
   PATH_NOT_MOUNTED: ['''path-not-mounted''', false, null]
   PORTS_DENIED: ['''ports-denied''', false, null]
+  PORTS_EXCEED_EPHEMERAL: ['''ports-exceed-ephemeral-range''', false, null]
+  PORTS_EXCEED_FILES: ['''ports-exceed-file-limit''', false, null]
   PORT_TAKEN: ['''port-taken''', false, null]
   RAFT_DAMAGED: ['''raft-damaged''', false, null]
   SERVER_ERRORS: ['''server-errors''', false, null]
@@ -2278,6 +2281,7 @@ dataplane.proxy.messages.ProxyRequest:
   listeners: [vartuple(int), true, null]
 dataplane.proxy.messages.ProxyStatus:
   has_lost_worker: [bool, true, null]
+  has_ranges: [bool, true, null]
   is_out_of_sync: [bool, true, null]
   needs_worker: [bool, true, null]
   ports: [frozenset(int(ge=0 le=9223372036854775807)), false, null]
