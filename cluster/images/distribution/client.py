@@ -62,9 +62,18 @@ class Client:
             try:
                 await send(await self._perform(call, send))
             except RequestError as error:
-                omissions = (it.endpoint.omission for it in self._transports)
-                notes = (f" (certificates in certs.d were skipped: {it})" for it in omissions if it)
-                await send(Failure(error.cause, f"{error}{next(notes, '')}"))
+                await send(Failure(error.cause, f"{error}{self._note(error.cause)}"))
+
+    def _note(self, cause: Cause) -> str:
+        """Return how the host's settings may have caused a failure, or an empty string."""
+        registry = self._transports[-1]
+        if registry.withholds_login and cause in (Cause.UNAUTHORIZED, Cause.DENIED):
+            domain = registry.endpoint.reference.domain
+            return (
+                f" (registries.conf leads to {domain}, which gets no login: name it in the image)"
+            )
+        omissions = filter(None, (it.endpoint.omission for it in self._transports))
+        return next((f" (certificates in certs.d were skipped: {it})" for it in omissions), "")
 
     async def _perform(self, call: Call, send: _Send) -> Done:
         match call:

@@ -93,6 +93,7 @@ class Transport:
         domain = endpoint.reference.domain
         is_own = registry_domain(domain) == registry_domain(settings.target.reference.domain)
         self._credentials = settings.target.credentials if is_own else Credentials()
+        self.withholds_login = bool(settings.target.credentials) and not is_own
         self._host = _HUB_HOST if domain == HUB else domain
         self._base: URL | None = None
         self._authorizations: dict[_Origin, _Authorization] = {}

@@ -1,5 +1,6 @@
 """Pulls from a registry that is limited, slow or wrong, as Docker Hub can be."""
 
+import base64
 import bz2
 import gzip
 import lzma
@@ -159,6 +160,17 @@ async def test_mirror_is_preferred_gets_no_login_and_may_lack_the_image(
             await image_store.registry.digest(name, ALICE["X-Registry-Auth"])
             assert unused.requests == []
     assert not [it for it in requested(mirror, "GET /token") if "Authorization" in it]
+
+
+async def test_denial_says_that_another_location_got_no_login(
+    image_store: ImageStore, registry: Registry, tmp_path: Path
+) -> None:
+    (tmp_path / "registries.conf").write_text(
+        f'[[registry]]\nprefix = "moved.test"\nlocation = "{registry.address}"\ninsecure = true\n'
+    )
+    login = base64.urlsafe_b64encode(b'{"username": "alice", "password": "secret"}').decode()
+    with pytest.raises(ImageError, match=f"leads to {registry.address}, which gets no login"):
+        await image_store.registry.digest(parse_reference("moved.test/private/app"), login)
 
 
 async def test_image_without_layers_gets_an_empty_root(
