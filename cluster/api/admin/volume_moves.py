@@ -342,7 +342,7 @@ class _Mover:
 
     async def _stop_users(self) -> None:
         users = running_users(self._backend.snapshot(), self._lease.move)
-        self._users = list(filter(is_live, users))
+        self._users = users  # an aborted move may be replacing one already
         if users:
             await self._report(MoveProgress(f"Stopping {_slots(users)}"))
         await self._lease.begin(self._check_move)
