@@ -120,10 +120,11 @@ def _data_entries(disk: Path) -> list[Path]:
 
 
 def delete(destination: Path, name: str) -> None:
-    """Delete a staging directory, if it exists."""
+    """Delete a staging directory durably, if it exists. Nothing looks for it afterward."""
     for parent in destination.parents:
         if os.path.lexists(parent / name):
             remove_tree(parent / name)
+            sync_directory(parent)
 
 
 def _nearest_parent(path: Path) -> Path:

@@ -22,6 +22,16 @@ def test_fault_at_every_step_breaks_no_invariant(seed: int) -> None:
     simulate(f"{transfer_faults.__name__}:sweep", seed)
 
 
+@pytest.mark.slow
+def test_move_waits_for_the_replica_that_an_aborted_move_has_stopped() -> None:
+    simulate(f"{transfer_faults.__name__}:sweep", 74)
+
+
+@pytest.mark.slow
+def test_power_loss_brings_back_no_staging_directory() -> None:
+    simulate(f"{transfer_faults.__name__}:sweep", 78)
+
+
 @simulated
 def test_writers_thaw_and_show_one_moment_when_a_daemon_hangs(world: World) -> None:
     export = transfer_faults.Export(world)
