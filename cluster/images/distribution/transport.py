@@ -97,9 +97,7 @@ class Transport:
         self._host = _HUB_HOST if domain == HUB else domain
         self._base: URL | None = None
         self._authorizations: dict[_Origin, _Authorization] = {}
-        self._has_responded = False
-        self._is_plain = False
-        """Whether the endpoint is insecure, and has responded only without TLS."""
+        self._responders: set[_Origin] = set()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._key_error = ""
         for content in endpoint.client_keys:
@@ -143,19 +141,18 @@ class Transport:
             raise error
 
     async def _find_base(self) -> URL:
+        """Try TLS and then, for an insecure endpoint, plain HTTP. Calls may be concurrent."""
         with _translated(self._host, is_retried=False):
             secure, plain = URL(f"https://{self._host}"), URL(f"http://{self._host}")
-        if not self._is_plain:
+        if _Origin.of(secure) in self._responders or not self._responders:
             try:
                 return await self._ping(secure)
             except RequestError as error:
+                has_tls = _Origin.of(secure) in self._responders
                 is_port_silent = error.cause is Cause.SILENT and secure.port == plain.port
-                if self._has_responded or is_port_silent or not self.endpoint.is_insecure:
+                if has_tls or is_port_silent or not self.endpoint.is_insecure:
                     raise
-        try:
-            return await self._ping(plain)
-        finally:
-            self._is_plain = self._has_responded
+        return await self._ping(plain)
 
     async def _ping(self, base: URL) -> URL:
         """Answer the challenge of /v2/. Without a login, some registries hide a private image."""
@@ -242,14 +239,14 @@ class Transport:
         """Yield the response after any redirects. Each origin gets only its own authorization."""
         target = self._settings.target
         for _ in range(REDIRECTS_MAX):
-            limit_s = target.response_s if self._has_responded else target.first_response_s
-            with _translated(request.url.host or "", is_retried=self._has_responded):
+            limit_s = target.response_s if self._responders else target.first_response_s
+            with _translated(request.url.host or "", is_retried=bool(self._responders)):
                 origin = _Origin.of(request.url)
                 async with (
                     asyncio.timeout(None if request.is_transfer else limit_s) as timeout,
                     self._send(request, authorizations.get(origin)) as response,
                 ):
-                    self._has_responded = True
+                    self._responders.add(origin)
                     if not request.is_transfer:
                         timeout.reschedule(asyncio.get_running_loop().time() + target.response_s)
                     if response.status not in _REDIRECTS:

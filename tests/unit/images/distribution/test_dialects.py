@@ -1,6 +1,7 @@
 """Registries that answer differently from Docker Hub. Each test names one that does."""
 
 import asyncio
+import itertools
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, closing, suppress
@@ -13,9 +14,12 @@ from aiohttp.test_utils import RawTestServer
 from cluster.formats.images.image import ImageError, ImageNotFoundError, LoginRequiredError
 from cluster.formats.images.reference import Reference
 from cluster.images.distribution.host_settings import REGISTRIES_CONF
+from cluster.images.distribution.messages import Credentials, Endpoint, Purpose, Settings, Target
+from cluster.images.distribution.transport import Transport
 from cluster.images.registry import Registry
 from cluster.images.staging import Staging
 from deploy.demo.registry.packing import Entry, layer, pack
+from tests.support.deadlines import PROMPT_S
 from tests.support.prerequisites import IMAGES, requires
 from tests.unit.api.caller import ALICE
 
@@ -249,3 +253,28 @@ async def push(name: Reference, directory: Path) -> None:
     for blob in IMAGE.blobs:
         blobs.put(blob.content)
     await Registry().push(blobs, IMAGE.manifests[0].content, name, LOGIN, print)
+
+
+async def test_transfers_that_start_together_all_do_without_tls() -> None:
+    """A local registry. One transfer's handshake fails only after another has been answered."""
+    handshakes, has_answered = itertools.count(), asyncio.Event()
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            is_tls = not (await reader.read(2**16)).startswith(b"GET")
+            if is_tls and next(handshakes):
+                await has_answered.wait()
+            writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")
+
+    async def find_url() -> str:
+        url = await transport.url("")
+        has_answered.set()
+        return url.scheme
+
+    async with await asyncio.start_server(handle, "127.0.0.1") as server:
+        name = Reference(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "app", "1")
+        endpoint = Endpoint(name, is_insecure=True)
+        target = Target(name, Credentials(), Purpose.PUSH, PROMPT_S, PROMPT_S)
+        transport = Transport(Settings(target, (endpoint,), (), {}), endpoint)
+        async with transport._session:
+            assert await asyncio.gather(find_url(), find_url()) == ["http", "http"]
