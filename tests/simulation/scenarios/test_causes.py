@@ -74,7 +74,7 @@ def unplug_and_remove_last_node(cluster: SimulatedCluster) -> None:
 
     with remedied(m1, "node-down") as remedy:
         remedy.run(m1, "node rm")
-        release = wait_for_remedy(m1, "volume-unavailable", "volume release")
+        release = wait_for_remedy(m1, "volume-unavailable", "volume release data")
         release.run(m1, "volume release", stdin="y\n")
     assert_recovered(cluster, without={lost.name})
 
@@ -94,7 +94,7 @@ def test_unplugged_one_of_two_managers_is_one_finding(world: World) -> None:
 
     wait_for_remedy(m1, "no-leader").run(m1, "swarm init")
     wait_for_remedy(m1, "node-down").run(m1, "node rm")
-    with remedied(m1, "volume-unavailable") as remedy:
+    with remedied(m1, "volume-unavailable", "volume release data") as remedy:
         remedy.run(m1, "volume release", stdin="y\n")
     assert_recovered(cluster, without={"m2"})
 
