@@ -28,6 +28,8 @@ PORTS = {
 }  # fmt: skip
 """Listening port of well-known servers, keyed by the last part of the image name."""
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_BUSYBOX = shutil.which("busybox")
+"""Found once, because a test may change PATH before it needs the first image."""
 _SERVE = b"""#!/bin/sh
 # serve PORT: serves the container's hostname over HTTP until it receives a signal
 hostname > /srv/www/index.html
@@ -49,7 +51,7 @@ nogroup:x:65534:
 
 def missing_requirement() -> str:
     """Return why images cannot be built on this host, or an empty string if they can."""
-    return "" if shutil.which("busybox") else "needs busybox (package busybox-static)"
+    return "" if _BUSYBOX else "needs busybox (package busybox-static)"
 
 
 @functools.cache
@@ -59,10 +61,9 @@ def base() -> Layer:
     Raises:
         FileNotFoundError: If busybox is not installed.
     """
-    busybox = shutil.which("busybox")
-    if busybox is None:
+    if _BUSYBOX is None:
         raise FileNotFoundError(missing_requirement())
-    listed = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True)
+    listed = subprocess.run([_BUSYBOX, "--list"], capture_output=True, text=True, check=True)
     applets = [it for it in listed.stdout.split() if it != "busybox"]
     directories = ("bin", "dev", "etc", "home", "proc", "root", "run", "srv", "sys", "usr",
                    "usr/bin", "usr/local", "usr/local/bin", "var")  # fmt: skip
@@ -72,7 +73,7 @@ def base() -> Layer:
             directory("srv/www", 0o777),
             directory("home/app", uid=1000, gid=1000),
             directory("tmp", 0o1777),
-            Entry("bin/busybox", Path(busybox).read_bytes(), mode=0o755),
+            Entry("bin/busybox", Path(_BUSYBOX).read_bytes(), mode=0o755),
             *(symlink(f"bin/{applet}", "busybox") for applet in applets),
             symlink("usr/bin/env", "/bin/busybox"),
             Entry("etc/passwd", _PASSWD),
