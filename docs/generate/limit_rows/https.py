@@ -1,6 +1,7 @@
 """The limits and timers of hostnames and certificates."""
 
 from cluster.acme import dns_hook
+from cluster.agent.plan import plan_loop
 from cluster.control.certificates import acme_certificates as acme
 from cluster.node.member import server_errors
 from cluster.state import peers
@@ -76,6 +77,8 @@ SECTIONS: Sections = {
                 f"{duration(server_errors.ERRORS_SPAN_S_MIN)}."
             ),
         ),
+        ("Wait after which a client that leaves counts as 460", duration(records.GAVE_UP_S_MIN)),
+        ("Time for which a drained node can still reach the tasks", duration(plan_loop.SETTLE_S)),
         ("Lifetime of session ticket keys", duration(tls.TICKET_KEY_S)),
         (
             "Load that adds a process",

@@ -3,9 +3,10 @@
 from cluster.agent.endpoints import gossip_watcher, start_delays
 from cluster.agent.plan import failures, port_conflicts
 from cluster.agent.tasks import dns_watch
+from cluster.api.diagnose import case as diagnosis
 from cluster.api.flows import summary
 from cluster.model import templates
-from cluster.node.member import address_hook, floating
+from cluster.node.member import address_hook
 from cluster.state import released_vips
 from dataplane import egress, flows, port_ranges
 from dataplane.dns import egress as dns_egress
@@ -43,6 +44,7 @@ SECTIONS: Sections = {
             "Time until a node serves a port that a host program has freed",
             duration(port_conflicts.FREE_AFTER_S),
         ),
+        ("Replicas that `network diagnose` connects to", diagnosis.REPLICAS_MAX),
         ("Fewest ports of a long range", port_ranges.RANGE_PORTS_MIN),
         (
             "Devices in a node's flowtable",
@@ -70,7 +72,6 @@ SECTIONS: Sections = {
             f"Only if it had responded for more than {duration(election.SOLE_LEASE_S)}.",
         ),
         ("Run of an address hook", duration(address_hook.TIMEOUT_S), "It is then retried."),
-        ("Wait of a shutdown for the successor's hook", duration(floating.HOOK_HANDOVER_S)),
         (
             "Time for which the former holder still serves an address with a hook",
             f"At least {duration(floating_driver.LINGER_S)}",

@@ -12,7 +12,6 @@ from cluster.client.provision import host
 from cluster.consensus import node as raft
 from cluster.consensus.config import RaftConfig
 from cluster.consensus.storage import reserve
-from cluster.control import liveness
 from cluster.dispatch import channel, connections, messages
 from cluster.dispatch.sessions import reporter, server
 from cluster.local import bootstrap
@@ -78,7 +77,6 @@ SECTIONS: Sections = {
             f"A refused copy asks again every {duration(clones.ASK_INTERVAL_S)}.",
         ),
         ("Wait of a changed host that boots without a quorum", duration(clones.SILENCE_S)),
-        ("Time until a worker that never connected is removed", duration(liveness.UNCONNECTED_S)),
         ("Interval of gossip probes", duration(_GOSSIP.probe_interval_s)),
         (
             "Suspicion before gossip declares a node dead",
@@ -91,7 +89,7 @@ SECTIONS: Sections = {
         (
             "Handover of floating addresses",
             duration(floating.HANDOVER_TIMEOUT_S),
-            f"With a hook, {duration(floating.HOOK_HANDOVER_S)}.",
+            f"A shutdown waits {duration(floating.HOOK_HANDOVER_S)} for the successor's hook.",
         ),
         (
             "Wait at shutdown for a service's last replica to move",

@@ -10,6 +10,7 @@ from cluster.control import jobs, liveness, reaper, rebalance, rollout, slot_his
 from cluster.formats.engine_api import service_spec, traefik
 from cluster.model import cluster, generic_resources, labels, task, thresholds
 from cluster.model.stack import compose_defaults
+from cluster.node.manager import runner
 from cluster.runtime import cgroups, device_mounts
 from cluster.runtime.shim import zygote
 from docs.generate.limit_rows import Sections, duration
@@ -35,6 +36,7 @@ SECTIONS: Sections = {
             duration(liveness.HOLD_S),
             "Or the replacement delay, if that is longer.",
         ),
+        ("Loss of quorum that causes the hold", duration(runner.QUORUM_LOSS_S)),
         ("Time until the tasks of a Down node are orphaned", duration(reaper.ORPHANED_AFTER_S)),
         (
             "Failures after which a replica avoids a node",
@@ -125,6 +127,10 @@ SECTIONS: Sections = {
                 "A quarter of `kernel.pid_max` or `kernel.threads-max`, whichever is lower. All "
                 f"tasks together may use {cgroups.TASKS_PIDS_RATIO:.0%} of that limit."
             ),
+        ),
+        (
+            "Least `start_period` with Compose's defaults",
+            duration(compose_defaults.START_PERIOD_S),
         ),
         ("Devices from one directory", device_mounts.DIRECTORY_DEVICES_MAX),
         (

@@ -7,7 +7,7 @@ from cluster.dispatch import admission
 from cluster.dispatch.sessions import write_budget
 from cluster.formats.images import layout, manifest, tar_file
 from cluster.images import store, unpack
-from cluster.model import secret_config
+from cluster.model import secret_config, task
 from cluster.node.metrics import agent, manager
 from cluster.runtime.shim import log_format, log_forwarder, users
 from dataplane.dns import forwarder, listener
@@ -80,6 +80,7 @@ SECTIONS: Sections = {
             "A task keeps two. `max-size` and `max-file` change the total.",
         ),
         ("Least time for which a failure's log is kept", duration(reaper.FAILURE_KEPT_S)),
+        ("Run after which a failure begins a new crash loop", duration(task.STABLE_RUN_S)),
         (
             "Queue of a task for journald or syslog",
             size(2 * log_forwarder.QUEUE_BYTES_MAX),

@@ -27,6 +27,7 @@ SECTIONS: Sections = {
             duration(pause.PAUSE_S),
             f"`--max-pause` allows up to {duration(pause.PAUSE_S_MAX)}.",
         ),
+        ("Age up to which a changed file is read in a pause", duration(2 * snapshot.SETTLE_S)),
         (
             "Last changes of a volume in an export or move",
             size(snapshot.CAPTURE_BYTES_MAX),
