@@ -71,7 +71,7 @@ class Memo:
     ) -> dict[Key, Value]:
         """Return `function(item, *args, **kwargs)` for each value of `items`, under the same key.
 
-        An unchanged item costs a tenth of a `call`. `function` must not use this memo.
+        An unchanged item costs far less than a `call`. `function` must not use this memo.
         """
         place, arguments = (key, function), (args, kwargs)
         (known, before), old, _ = self._latest(place) or ((None, _NOTHING), _NOTHING, _NOTHING)

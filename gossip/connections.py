@@ -1,8 +1,8 @@
 """Fair accept queue and connection limits for TCP listeners, also used by `cluster`.
 
-A TLS handshake costs about a hundred times as much as accepting a connection. All pending
-connections are therefore accepted at once and then served round-robin by source address, so a
-client that opens thousands delays only itself.
+A TLS handshake costs far more than accepting a connection. All pending connections are therefore
+accepted at once and then served round-robin by source address, so a client that opens thousands
+delays only itself.
 
 A new connection is never rejected. At the limit, the oldest connection of the holder (an address or
 a node) with the most connections is closed instead.

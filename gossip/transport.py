@@ -49,7 +49,7 @@ _BUFFER_BYTES = 1 << 20
 STREAMS_MAX = 16
 _STREAMS_PER_NODE_MAX = 4
 HANDSHAKES_MAX = 64
-"""Maximum number of concurrent inbound TLS handshakes. Each uses about 100 KB of memory.
+"""Maximum number of concurrent inbound TLS handshakes, each of which holds large buffers.
 
 The limit applies once to the addresses of cluster members, and once to all other addresses.
 """

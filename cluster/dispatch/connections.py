@@ -65,7 +65,7 @@ class PortLimits:
     """Sizes of the control port's connection pools."""
 
     handshakes: int = 128
-    """Maximum concurrent TLS handshakes. Each holds about 200 KB of memory.
+    """Maximum concurrent TLS handshakes, each of which holds large buffers.
 
     The limit applies separately to cluster members' IP addresses and to all other addresses.
     """

@@ -209,8 +209,8 @@ class ControlPort:
         except OSError as error:
             self._failed += 1
             logger.debug("TLS handshake failed: address=%s error=%r", host, error)
-            # The traceback forms a reference cycle that holds about 60 KB of TLS buffers until the
-            # next garbage collection, which is infrequent.
+            # The traceback forms a reference cycle that holds the TLS buffers until the next
+            # garbage collection, which is infrequent.
             error.__traceback__ = None
         finally:
             if connection.transport is None:

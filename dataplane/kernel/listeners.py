@@ -200,7 +200,7 @@ def own_listeners(count_max: int | None = None, ignored: Sockets = ()) -> dict[L
 def _range_filter(ignored: frozenset[tuple[str, int, int]], protocol: str, version: int) -> bytes:
     """Return an attribute that makes the kernel omit the long ranges among the ignored sockets.
 
-    Reading the proxy's 16,384 sockets would block the daemon for a tenth of each second. The kernel
+    Reading thousands of the proxy's sockets every second would block the daemon. The kernel
     reports a socket if the program reaches its end, and omits it if it jumps 4 bytes beyond.
     """
     ports = (port for name, port, family in ignored if (name, family) == (protocol, version))

@@ -121,7 +121,7 @@ class DriftWatcher:
 
         Unless `may_be_replaced`, a file name that is already watched is not examined again.
         """
-        files = set(os.listdir(self._directory))  # noqa: PTH208 - paths are ten times slower
+        files = set(os.listdir(self._directory))  # noqa: PTH208 - paths are much slower
         found = {} if may_be_replaced else {it: n for it, n in self._inodes.items() if it in files}
         for path in map(self._directory.joinpath, files - found.keys()):
             if is_namespace(path):

@@ -28,7 +28,7 @@ from dataplane.proxy.tls import TlsContexts
 ACCEPTS_MAX = 256
 """Maximum number of connections accepted per listener and event loop iteration."""
 CLIENTS_MAX = 100_000
-"""Maximum number of client TCP connections in all processes. They use about 2.2 GB of memory."""
+"""Maximum number of client TCP connections in all processes, which bounds their memory."""
 FLOWS_MAX = 16_384
 """Maximum number of UDP flows."""
 DESCRIPTORS_SPARE = 64

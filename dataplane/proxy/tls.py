@@ -202,7 +202,7 @@ class TlsStream:
 class TlsContexts:
     """A cache of TLS server contexts, by credential and protocol mode.
 
-    Contexts are created lazily because each costs about 3 ms and 20 KiB.
+    Contexts are created lazily because each costs CPU time and memory.
 
     Invariant: a TLS session resumes only in the context that created it, because OpenSSL gives each
     context its own random ticket keys. A resumed session skips the verification of the client's

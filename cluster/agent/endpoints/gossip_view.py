@@ -373,8 +373,8 @@ class _ScopeCache:
 class RecordReader:
     """Decodes and verifies other nodes' gossip records, and caches the results.
 
-    Verifying a signature takes about 0.25 ms, so callers should yield to the event loop between
-    batches. Unchanged scopes are skipped, and an unchanged record keeps its `Endpoint` object.
+    Verifying signatures is slow, so callers should yield to the event loop between batches.
+    Unchanged scopes are skipped, and an unchanged record keeps its `Endpoint` object.
     """
 
     def __init__(self, own: NodeId, verifier: Verifier) -> None:

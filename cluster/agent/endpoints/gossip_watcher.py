@@ -45,11 +45,11 @@ logger = logging.getLogger(__name__)
 COALESCE_S = 0.005
 """Delay before reading gossip after a change, so that a burst of changes is processed once."""
 VERIFY_BATCH_SIZE = 20
-"""Records verified before yielding to the event loop, about 5 ms of work."""
+"""Records verified before yielding to the event loop."""
 VERIFIED_PER_REFRESH_MAX = 2000
 """Maximum number of gossip records whose signatures are verified in one pass.
 
-This is about 0.5 s of work. The remaining records are verified in the next pass.
+The remaining records are verified in the next pass.
 """
 WARNING_INTERVAL_S = 600.0
 """Minimum interval between warnings about one node's unsigned records."""

@@ -1,7 +1,7 @@
 """Frees the annotations of functions while the daemon imports its code.
 
 Each annotated function owns a second function that computes its annotations (PEP 649). Nothing in
-the daemon calls those, and they take a tenth of its memory. They are freed between modules, with
+the daemon calls those, and together they take much memory. They are freed between modules, with
 any other garbage, so that the next module reuses the space. Freeing them at the end would only
 leave holes in the heap.
 

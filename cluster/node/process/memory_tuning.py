@@ -32,7 +32,7 @@ _IMPORT_VARIABLES = {
 """The first two locate OpenSSL's CA bundle (SSL_CTX_set_default_verify_paths(3))."""
 _YOUNG_OBJECTS_MAX = 10_000
 """Net container allocations that trigger a garbage collection. A single batch of commits exceeds
-CPython's default of 700. This value leaves about 1 MB of cyclic garbage uncollected.
+CPython's default of 700. This value leaves little cyclic garbage uncollected.
 """
 _YOUNG_COLLECTIONS = 20
 """Collections of one generation per collection of the next older one."""
@@ -68,7 +68,7 @@ def aiohttp_environment() -> Generator[None]:
     Unauthenticated clients reach the parsers, so those must be memory-safe.
 
     aiohttp parses the bundle at import time for its default TLS contexts, which delays startup and
-    uses 2 MB. The daemon never uses those contexts: it trusts only the cluster CA, and the ACME
+    uses memory. The daemon never uses those contexts: it trusts only the cluster CA, and the ACME
     client loads the bundle itself.
     """
     kept = {name: os.environ.get(name) for name in _IMPORT_VARIABLES}

@@ -78,7 +78,7 @@ _SYN_SENT_S = 2
 TARGETS_MAX = 64
 """Maximum number of VIPs or published ports that one nftables transaction adds or changes.
 
-A transaction of this size takes about 20 ms of kernel time.
+It keeps the kernel's time for a transaction short.
 """
 STICKY_TARGETS_MAX = 8
 """The same limit if any target is sticky. Each has a map of 8 to 11 kB, and in a user namespace a
