@@ -25,7 +25,7 @@ The mark has 12 bits for that number.
 GATEWAY_POOL = IPv4Network("100.64.0.0/12")
 """The gateway pool of a cluster whose state names none, so it must never change.
 
-It was the default of `swarm init` until 0.5.0. New clusters record their pool.
+`swarm init` records the pool of a new cluster.
 """
 GATEWAY_POOL_PREFIX_LENGTH = 12
 GATEWAY_POOLS = (

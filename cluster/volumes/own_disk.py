@@ -18,7 +18,7 @@ def find_disk_error(
 
     Args:
         view: That directory.
-        record: Its record, or None if the catalog is new, or from 0.5.0.
+        record: Its record, or None if the catalog is new, or was stored without one.
         have_all_vanished: Whether the catalog lists volumes, and none of them is found.
     """
     if record is None:

@@ -312,7 +312,7 @@ class TaskDisks:
             return None  # `begin` checks it again, once the node has mounted it
         record = records.get(source.path)
         expected = [it.mount_point for it in records.values()]
-        if source.is_bound and record is None:  # its first start, or the first since 0.5.0
+        if source.is_bound and record is None:  # no start has recorded its disk
             expected += [it for it in declared_mount_points() if it not in records]
         if missing := missing_mount_point(path, mount.point, expected):
             raise DiskUnavailableError(FaultKind.STORAGE_MISSING, missing, source.path)

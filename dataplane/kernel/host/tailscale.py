@@ -1,8 +1,8 @@
 """Detects when Tailscale's anti-spoofing rule drops the cluster's own packets.
 
-Tailscale drops input from 100.64.0.0/10 unless it arrives on `tailscale0`. The default gateway
-pool of clusters that were created before 0.6.0 lies within that range. As in `firewalls`, hivewire
-reports a remedy and does not modify the other program's tables.
+Tailscale drops input from 100.64.0.0/10 unless it arrives on `tailscale0`. The gateway pool of a
+cluster whose state names none lies within that range. As in `firewalls`, hivewire reports a remedy
+and does not modify the other program's tables.
 
 Source: Tailscale's util/linuxfw, in its iptables and nftables modes.
 """
