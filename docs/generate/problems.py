@@ -3,13 +3,19 @@
 import re
 from collections.abc import Iterable, Iterator
 
+from cluster.control.problem_rules.replicas import SLOW_START_S
 from cluster.model.node import Severity
 from cluster.model.problems import KINDS, REMEDIES
 from cluster.model.problems.kind import Cause
 from cluster.model.task import Reason
+from cluster.model.thresholds import CHANGE_TIMEOUT_S, RECENT_S
+from docs.generate.limit_rows import duration
 from docs.generate.markdown import escape, table
 
-_INTRODUCTION = """
+_TIMEOUT = duration(CHANGE_TIMEOUT_S)
+_SLOW = duration(SLOW_START_S)
+_RECENT = duration(RECENT_S)
+_INTRODUCTION = f"""
 # Problems
 
 `hivewire doctor` lists each problem with its cause and remedy. The dashboard, `hivewire top`,
@@ -26,10 +32,10 @@ cause, and names it in `CausedBy`. While there is no leader, remedies that need 
 `doctor` exits with status 1 if it lists an error, and otherwise with 125 if the daemon cannot be
 reached or does not respond within a minute.
 
-An update, a drain or a join is no problem unless it stalls for 20 seconds. A replica may take five
-minutes to start while others serve. A restart or a rollback stays listed for 45 seconds.
+An update, a drain or a join is no problem unless it stalls for {_TIMEOUT}. A replica may take
+{_SLOW} to start while others serve. A restart or a rollback stays listed for {_RECENT}.
 
-An outage counts from the moment at which the last replica stopped serving. After 20 seconds, it is
+An outage counts from the moment at which the last replica stopped serving. After {_TIMEOUT}, it is
 the error `service-down`, unless a replica has a more specific error. No grace period, start period
 or further update extends that time. If the managers cannot tell when it began, because the
 replica's node went Down or has rebooted, it is an error at once. A new service that has never

@@ -7,6 +7,7 @@ from cluster.node.member import server_errors
 from cluster.state import peers
 from dataplane.haproxy import config, controller, records
 from dataplane.haproxy.launcher import process as launcher
+from dataplane.http_traffic import GAVE_UP_S_MIN
 from dataplane.proxy import (
     acceptor,
     connections,
@@ -77,7 +78,7 @@ SECTIONS: Sections = {
                 f"{duration(server_errors.ERRORS_SPAN_S_MIN)}."
             ),
         ),
-        ("Wait after which a client that leaves counts as 460", duration(records.GAVE_UP_S_MIN)),
+        ("Wait after which a client that leaves counts as 460", duration(GAVE_UP_S_MIN)),
         ("Time for which a drained node can still reach the tasks", duration(plan_loop.SETTLE_S)),
         ("Lifetime of session ticket keys", duration(tls.TICKET_KEY_S)),
         (

@@ -44,7 +44,11 @@ SECTIONS: Sections = {
             "Time until a node serves a port that a host program has freed",
             duration(port_conflicts.FREE_AFTER_S),
         ),
-        ("Replicas that `network diagnose` connects to", diagnosis.REPLICAS_MAX),
+        (
+            "Replicas that `network diagnose` connects to",
+            diagnosis.REPLICAS_MAX,
+            "It skips further ones.",
+        ),
         ("Fewest ports of a long range", port_ranges.RANGE_PORTS_MIN),
         (
             "Devices in a node's flowtable",
