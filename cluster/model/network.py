@@ -133,13 +133,9 @@ def asks_for_encryption(options: Mapping[str, str]) -> bool:
 
 
 def encryption_cost(port: int = ENCRYPTED_PATH_PORT) -> str:
-    """Return the note for a new cluster that encrypts all networks, and uses `port` for that.
-
-    The figures are those of `docs/reference/performance.md`.
-    """
+    """Return the note for a new cluster that encrypts all networks, and uses `port` for that."""
     return (
-        f"traffic between nodes is encrypted with WireGuard, so allow {port}/udp between them. In "
-        "benchmarks, that takes twice the CPU instructions for a request, and over 20 times as "
-        "many for bulk transfer. Nodes without the kernel's WireGuard reached only 0.28 Gb/s. "
-        "To do without encryption, create the cluster with --no-encrypt"
+        f"traffic between nodes is encrypted with WireGuard, so allow {port}/udp between them. "
+        "Encryption costs CPU time, which can limit bulk transfer, most of all on nodes without "
+        "the kernel's WireGuard. To do without it, create the cluster with --no-encrypt"
     )

@@ -6,7 +6,6 @@ from unittest.mock import AsyncMock
 import aiohttp
 import pytest
 
-from bench.reporting import results
 from cluster.model.network import encryption_cost
 from cluster.node.member.description import describe
 from cluster.node.storage.config import NodeConfig
@@ -84,8 +83,3 @@ async def test_recovery_accepts_only_the_setting_of_the_cluster(
     refusal = await outside.run("swarm", "init", "--force-new-cluster", other, code=1)
     assert f"omit {other}." in refusal
     assert "WireGuard" not in await outside.run("swarm", "init", "--force-new-cluster")
-
-
-def test_note_quotes_the_measured_throughput() -> None:
-    (throughput,) = (it.value for it in results.load() if it.benchmark == "wireguard")
-    assert f"only {throughput:g} Gb/s" in encryption_cost()
