@@ -69,7 +69,10 @@ class MetricResult(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
         """The ratio, inverted for durations so that a value above 1 always favors hivewire."""
         if self.better == "lower" and self.unit == "MB":
             return None  # memory is not a speed
-        return 1 / self.ratio if self.ratio and self.better == "lower" else self.ratio
+        if self.ratio is None or not self.value or not self.peer_value:
+            return None
+        quotient = self.value / self.peer_value  # a small `ratio` has too few digits to invert
+        return 1 / quotient if self.better == "lower" else quotient
 
 
 def load() -> list[MetricResult]:

@@ -40,6 +40,10 @@ def test_printed_measurement_replaces_only_its_entry(capsys: pytest.CaptureFixtu
     assert "| 40 ms | runc: 20 ms | 0.50 |\n" in page.table(latest)
 
 
+def test_relative_speed_is_exact_for_a_small_ratio() -> None:
+    assert replace(START, value=0.5, peer_value=32, ratio=0.02).relative_speed == 64
+
+
 def test_only_the_newest_release_is_published() -> None:
     older = replace(START, metric="older", value=1, run=RUN)
     newest = replace(older, metric="newest", run=replace(RUN, release="9.10.0"))
