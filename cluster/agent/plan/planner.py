@@ -33,7 +33,6 @@ from cluster.agent.plan.guest_plan import plan_guest
 from cluster.agent.plan.https_routes import (
     HttpsRoutes,
     Replicas,
-    plain_ports,
     plan_https_routes,
     proxy_ports,
     replicas_by_service,
@@ -42,6 +41,7 @@ from cluster.agent.plan.https_routes import (
 from cluster.agent.plan.network_plan import plan_groups
 from cluster.agent.plan.node_ports import cluster_ports, gossip_endpoints, host_ports
 from cluster.agent.plan.own_names import with_checked_names, with_names_of_only_replicas
+from cluster.agent.plan.plain_ports import plain_ports
 from cluster.agent.plan.port_access import Port
 from cluster.agent.plan.port_plan import Gateway, local_claims, plan_ports
 from cluster.agent.plan.readiness import Reachable, reachable_services

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.agent.plan.https_routes import plain_ports
+from cluster.agent.plan.plain_ports import plain_ports
 from dataplane import listener_budget
 from dataplane.access import OPEN, Access
 from dataplane.listener_budget import ListenerBudget, Shortage
