@@ -43,7 +43,7 @@ for name in iptables ip6tables; do
 done
 rm -rf usr/share/doc usr/share/man usr/share/locale var/cache/apt var/lib/apt var/run
 ln -s /run var/run
-mkdir -p etc/docker lab
+mkdir -p etc/containers etc/docker lab
 chroot . ldconfig
 find usr/lib/modules -name '*.ko.xz' -exec xz -d {} +  # decompression is slow to emulate
 depmod -b . $(ls usr/lib/modules)
