@@ -132,7 +132,7 @@ class StatefulPlacement:
             return bound
         reasons = sorted({excluded[node] for node in relevant})[:LOCATIONS_SHOWN_MAX]
         nodes = allowed.difference(excluded)
-        labels = [conflicts[node].label for node in relevant if node in conflicts.keys() - stale]
+        labels = {conflicts[node].label for node in relevant & (conflicts.keys() - stale)} - {""}
         if not labels:
             return Restriction(nodes, "; ".join(reasons))
         advice = f"if they can share the files, add the service label {min(labels)}"

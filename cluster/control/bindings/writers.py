@@ -80,7 +80,7 @@ class Conflict:
 
     reason: str
     label: str
-    """The service label, with its value, that would let it."""
+    """The service label, with its value, that would let it, or "" if none would."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +185,8 @@ class Writers:
             if not is_sibling and self._share_elsewhere(newcomer, other, names, node):
                 continue
             conflict = self._describe(newcomer, other, volume, node)
+            if is_sibling and task.spec.placement.replicas_max_per_node == 1:
+                conflict = Conflict(f"{conflict.reason}, and max replicas per node is 1", "")
             # A renamed service needs the data of its former self, and not an empty volume.
             is_renamed = newcomer.is_stacked_with(other) and not own
             yield from ((it, conflict) for it in (self._snapshot.nodes if is_renamed else [node]))

@@ -71,6 +71,14 @@ def test_second_replica_starts_with_the_label_that_its_error_names(world: World)
     assert nodes == {"db.1": "a", "db.2": "a"}
 
 
+def test_sharing_is_not_advised_for_replicas_that_need_a_node_each(world: World) -> None:
+    assert run(world, f"{DB} replicas=2 max=1")["db.2"] == (
+        "no suitable node (db.1 writes to data on node a, and max replicas per node is 1)"
+    )
+    assert world.tasks()[-1].status.reason is Reason.NO_NODE
+    assert run(world, f"{PG} max=1")["pg.1"] == waits_for("db.1")
+
+
 def test_node_that_the_constraints_exclude_is_not_named(world: World) -> None:
     run(world, f"{DB} constraints=node.id==a", f"{PG} constraints=node.id==x replicas=2")
     assert "writes to" not in str(run(world, "run")["pg.1"])
