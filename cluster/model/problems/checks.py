@@ -133,10 +133,13 @@ CHECK_KINDS = (
             "no-wireguard",
             WARNING,
             (
-                "encrypted networks are unavailable: this host has neither kernel WireGuard nor "
-                "/dev/net/tun"
+                "encrypted networks are unavailable: the daemon can use neither kernel WireGuard "
+                "nor /dev/net/tun"
             ),
-            "Run `modprobe tun` as root, then restart the daemon",
+            (
+                "Run `modprobe tun` as root, let the daemon's user read and write /dev/net/tun, "
+                "and restart the daemon"
+            ),
         ),
     ),
     *_check(

@@ -56,7 +56,8 @@ def test_checks_supply_the_values_of_their_texts() -> None:
 def test_remedy_follows_as_a_sentence_or_as_a_clause() -> None:
     assert problem("gossip-alive", "w1").message == "alive"
     assert problem("no-wireguard", "w1").message.endswith(
-        "/dev/net/tun. Run `modprobe tun` as root, then restart the daemon"
+        "/dev/net/tun. Run `modprobe tun` as root, let the daemon's user read and write "
+        "/dev/net/tun, and restart the daemon"
     )
     assert problem("daemon-not-running", "w1").message.endswith(
         "is not running: run `sudo systemctl start hivewire`"
