@@ -8,6 +8,7 @@ Source: sock_diag(7), linux/inet_diag.h.
 
 import contextlib
 import os
+import re
 import struct
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
@@ -51,6 +52,7 @@ _KINDS = (("tcp", IPPROTO_TCP, _TCP_LISTEN), ("udp", IPPROTO_UDP, _TCP_CLOSE))
 unconnected UDP sockets as closed.
 """
 _NUMBERS = {name: number for name, number, _ in _KINDS}
+_SOCKET_LINK = re.compile(r"socket:\[(\d+)]")
 _SCTP_CHARS_MAX = 1 << 20
 _SCTP_ENDPOINTS = Path("/proc/thread-self/net/sctp/eps")
 """Lists SCTP sockets if the module is loaded. sock_diag would load it, even where it is unused."""
@@ -100,8 +102,8 @@ def listening_programs(
 ) -> dict[Listener, str]:
     """Return the name of the program that listens on each of the node's ports.
 
-    The current process's ports are omitted. If the sockets have changed
-    since the previous call, this scans all processes in /proc.
+    The current process's ports are omitted. If the sockets have changed since the previous call,
+    this scans all processes in /proc.
 
     Args:
         ignored: The protocol, port and IP version of further sockets to omit.
@@ -115,28 +117,31 @@ def listening_programs(
         OSError: If the kernel lacks the tcp_diag or udp_diag module.
     """
     found = own_listeners(ignored=ignored)
-    ports = {it: inode for it, inode in found.items() if is_wanted(it)}
+    own = _sockets_of(Path("/proc/self"))  # never cached: the daemon and its proxy trade sockets
+    ports = {it: inode for it, inode in found.items() if is_wanted(it) and inode not in own}
     programs = _programs(frozenset(ports.values()))
-    own = str(os.getpid())
-    return {
-        port: programs.get(inode, ("", ""))[1]
-        for port, inode in ports.items()
-        if programs.get(inode, ("", ""))[0] != own
-    }
+    return {port: programs.get(inode, "") for port, inode in ports.items()}
 
 
 @lru_cache(maxsize=1)
-def _programs(inodes: frozenset[int]) -> dict[int, tuple[str, str]]:
-    """Return the PID and the command name of the process that owns each socket, by socket inode."""
-    links = {f"socket:[{inode}]": inode for inode in inodes}
-    found: dict[int, tuple[str, str]] = {}
+def _programs(inodes: frozenset[int]) -> dict[int, str]:
+    """Return the command name of the process that owns each socket, by socket inode."""
+    found: dict[int, str] = {}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # the process exited or belongs to another user
-            for descriptor in (process / "fd").iterdir():
-                inode = links.get(str(descriptor.readlink()))
-                if inode is not None:
-                    found[inode] = (process.name, (process / "comm").read_text().strip())
+            if owned := inodes & _sockets_of(process):
+                found |= dict.fromkeys(owned, (process / "comm").read_text().strip())
     return found
+
+
+def _sockets_of(process: Path) -> set[int]:
+    """Return the inodes of the sockets that a process has open, given its directory in /proc."""
+    inodes: set[int] = set()
+    for descriptor in (process / "fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # it was closed after the listing
+            if link := _SOCKET_LINK.fullmatch(str(descriptor.readlink())):
+                inodes.add(int(link[1]))
+    return inodes
 
 
 def task_listeners() -> dict[Listener, int]:

@@ -47,3 +47,11 @@ def test_processes_are_scanned_only_when_the_sockets_change() -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.delattr(Path, "glob")
             assert not listening_programs(is_wanted=is_wanted)
+
+
+def test_own_port_is_omitted_after_a_lower_descriptor_was_closed() -> None:
+    """The listing of /proc/self/fd takes the free number, and is gone when the links are read."""
+    with socket.socket() as session, socket.create_server(("127.0.0.1", 0)) as server:
+        own = ("tcp", server.getsockname()[1], 4)
+        session.close()
+        assert not listening_programs(is_wanted=lambda it: it.socket == own)
