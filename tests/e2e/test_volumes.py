@@ -75,7 +75,7 @@ def test_service_keeps_its_volume_through_update_and_redeployment(layout: Layout
     hivewire(f"{create} alpine sh -c", SCRIPT)
     wait_for_start(3)
     _, row = hivewire("volume ls").splitlines()
-    assert row.split() == ["local", "data", "w1", "db.1", "bound", "never"]
+    assert row.split() == ["local", "data", "w1", "db.1", "never", "bound"]
     hivewire("volume move data m1")
     wait_for_start(4, "m1")
     assert_files_have_versions(layout.data_root(layout.node("m1")))

@@ -39,8 +39,8 @@ _CLUSTER_HEADERS = {
     **_HEADERS,
     "Node": "NODE",
     "Owner": "OWNER",
-    "Status": "STATUS",
     "Exported": "LAST EXPORT",
+    "Status": "STATUS",  # scripts match it at the end of a row
 }
 BINDINGS_PATH = "/hivewire/volume-bindings"
 RECOVERY_PATH = "/hivewire/backup/recovery"
