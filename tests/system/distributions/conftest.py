@@ -40,7 +40,7 @@ def host_setup(site: Site, tmp_path_factory: pytest.TempPathFactory) -> Generato
             registry = stack.enter_context(running_registry(5000, {"web:1": image}, GATEWAY))
         write_registries_conf(conf, registry.address)
         yield (
-            f"ip route add default via {GATEWAY}; rm -rf /etc/containers/registries.conf.d;"
+            f"ip route add default via {GATEWAY}; mkdir -p /etc/containers;"
             f" echo {shlex.quote(conf.read_text())} >/etc/containers/registries.conf"
         )
 

@@ -23,6 +23,7 @@ mount -t devpts -o newinstance,ptmxmode=666 none dev/pts
 ln -s pts/ptmx dev/ptmx
 mkdir -p srv/site
 mount --bind "$1/../shared" srv/site
+touch etc/hosts
 mount --bind "$1/../shared/hosts" etc/hosts
 (shift 3; for each; do mount --mkdir --bind -o ro "$each" "./$each"; done)
 pivot_root . mnt
