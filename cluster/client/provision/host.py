@@ -28,7 +28,7 @@ _APT = (
 LOCK_TIMEOUT_S = 900.0
 LOCK_POLL_S = 3.0
 # apt exits with 100 for every failure, so only its messages tell these apart.
-_LOCKED = re.compile(r"(Could not get lock|dpkg \w+ (lock was|is) locked by another process).*")
+_LOCKED = re.compile(r"(Could not get lock|dpkg \w+ (lock was|is) locked by ).*")
 _REPOSITORY_FAILED = re.compile(r"(Failed to fetch|Release file for|(The r|R)epository ').*")
 _HAS_UNCONFIGURED_PACKAGES = (
     "dpkg-query -W -f '${db:Status-Status}\\n' | grep -Eqx 'unpacked|half-configured'"

@@ -41,6 +41,15 @@ def test_machine_waits_for_lock_and_says_so(root: Path, name: str, monkeypatch, 
     assert "server: waiting for another package manager" in capsys.readouterr().out
 
 
+def test_machine_waits_when_dpkg_names_the_holder(root: Path, monkeypatch) -> None:
+    """Debian 13's dpkg names the program, where that of Debian 12 says "another process"."""
+    error = "dpkg: error: dpkg frontend lock was locked by /usr/bin/apt-get process with pid 7"
+    lock = SimpleNamespace(close=(root / "free").touch)
+    monkeypatch.setattr(host, "time", clock_that_releases(lock))
+    host._run_unlocked(SERVER, f"[ -e {root}/free ] || {{ echo {error} >&2; exit 2; }}")
+    assert (root / "free").exists()
+
+
 def test_machine_names_the_holder_when_it_gives_up(root: Path, monkeypatch) -> None:
     monkeypatch.setattr(host, "LOCK_TIMEOUT_S", 0)
     with hold(root / LISTS), pytest.raises(CliError, match="held by process"):
