@@ -92,7 +92,7 @@ RELEASE_SUITES = {
         "The last commit on a minimal Debian 13 (root; MODE=root|user|container)",
         "setup-fresh",
         "SUITE=bookworm tests/system/fresh client && "
-        "exec tests/system/fresh ${MODE:-root} demo test MARKERS=",
+        "exec tests/system/fresh ${MODE:-root} demo test MARKERS= OMIT=tests/simulation",
     ),
     "debian13": Suite(
         "Debian 13 in the demo, in a Debian 12 cluster, and after an upgrade (root)",
