@@ -17,7 +17,7 @@ from cluster.model.version import VERSION
 from cluster.node.member.addresses import is_ipv6
 from cluster.node.member.host_system import HostSystem
 from cluster.node.storage.config import NodeConfig
-from dataplane.driver import Driver
+from dataplane.driver import Driver, Listener
 from dataplane.haproxy.program import find_haproxy
 from dataplane.kernel import ipv6
 from dataplane.kernel.host.uplink import node_addresses, own_networks
@@ -107,13 +107,19 @@ def listening_ports(run_root: Path) -> tuple[ListeningPort, ...]:
 
     This blocks. The node's own HTTPS proxy, which is found in `run_root`, does not count.
     """
-    try:
-        found = listening_programs(
+
+    def scan() -> dict[Listener, str]:
+        return listening_programs(
             proxy_ports(run_root), lambda it: it.protocol == "tcp" or it.port < _EPHEMERAL_PORT_MIN
         )
+
+    try:
+        # A socket that passes between the daemon and its proxy can look foreign in one scan.
+        first, second = scan(), scan()
     except OSError:
         return ()
-    lowest = sorted(found.items(), key=lambda item: item[0].port)[:MACHINE_FACTS_MAX]
+    found = [item for item in second.items() if item in first.items()]
+    lowest = sorted(found, key=lambda item: item[0].port)[:MACHINE_FACTS_MAX]
     return tuple(ListeningPort(it.protocol, it.port, name, str(it.bound)) for it, name in lowest)
 
 
