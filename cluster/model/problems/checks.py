@@ -123,7 +123,7 @@ CHECK_KINDS = (
         Kind(
             "userspace-wireguard",
             WARNING,
-            "encrypted networks use userspace WireGuard, which reaches a few hundred Mbit/s",
+            "encrypted networks use userspace WireGuard, which is much slower than the kernel's",
             (
                 "For more throughput, boot a kernel with WireGuard, such as that of Debian, Ubuntu "
                 "or Fedora"
