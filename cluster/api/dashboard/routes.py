@@ -43,9 +43,19 @@ The kinds are the dashboard's cluster overview, its page for one service, and th
 measurements. The limit for service pages is lower, because each one connects to every node. So does
 `hivewire stats`, which counts as a service page.
 """
-_CLUSTER_READERS = PerServer(lambda: ReaderSlots("dashboards", total_max=30, each_max=8))
-_SERVICE_READERS = PerServer(lambda: ReaderSlots("service pages", total_max=6, each_max=4))
-"""The streams that read-only users may have. Two of each kind remain for administrators.
+RESERVED_STREAMS = 2
+"""The streams of the overview, and of service pages, that only administrators may open."""
+_CLUSTER_READERS = PerServer(
+    lambda: ReaderSlots(
+        "dashboards", total_max=STREAMS_MAX["cluster"] - RESERVED_STREAMS, each_max=8
+    )
+)
+_SERVICE_READERS = PerServer(
+    lambda: ReaderSlots(
+        "service pages", total_max=STREAMS_MAX["service"] - RESERVED_STREAMS, each_max=4
+    )
+)
+"""The streams that read-only users may have.
 
 The stream of a closed page lasts a few seconds longer, so one browser can hold three service pages.
 """

@@ -5,7 +5,9 @@ from cluster.aio import overload
 from cluster.api import node_proxy
 from cluster.api.admin import shutdown as shutdown_route
 from cluster.api.admin import users
-from cluster.api.dashboard import collector
+from cluster.api.dashboard import collector, log_view
+from cluster.api.dashboard import routes as dashboard
+from cluster.api.engine import events
 from cluster.api.swarm import log_collector
 from cluster.client.connection import fallback, ssh_address
 from cluster.client.provision import host
@@ -210,6 +212,35 @@ SECTIONS: Sections = {
             "Requests of read-only users that are forwarded to one node at once",
             node_proxy.READERS_MAX,
             f"One user can have {node_proxy.READER_MAX}.",
+        ),
+    ],
+    "Dashboard": [
+        (
+            "Viewers of a node",
+            dashboard.STREAMS_MAX["cluster"],
+            (
+                f"{dashboard.STREAMS_MAX['service']} can view a service. The last "
+                f"{dashboard.RESERVED_STREAMS} of each are reserved for administrators."
+            ),
+        ),
+        ("Nodes that a view, or `stats`, samples", collector.NODES_MAX, "It says if it omits any."),
+        (
+            "Past events that a daemon keeps",
+            events.EVENTS_KEPT_MAX,
+            "The list also has the failed tasks in the task history.",
+        ),
+        (
+            "Lines of the log view",
+            log_view.LINES_MAX,
+            (
+                f"Each has up to {log_view.LINE_LENGTH_MAX:,} characters. The view starts from at "
+                f"most {log_view.BACKLOG_LINES_MAX:,} earlier lines, and marks each omission."
+            ),
+        ),
+        (
+            "Lines per second of the log view",
+            log_view.LINES_PER_S_MAX,
+            f"After {duration(log_view.BEHIND_S_MAX)} at this rate, it skips to the newest ones.",
         ),
     ],
 }
