@@ -53,7 +53,7 @@ def text_in_engine(client: Sequence[str], content: bytes) -> str:
         with tarfile.open(fileobj=copied) as archive:
             return archive.extractfile("file").read().decode()
     except subprocess.CalledProcessError as error:
-        return error.stderr.decode().strip()
+        return f"{error.cmd[len(client)]}: {error.stderr.decode().strip()}"
     finally:
         for arguments in (("rm", "probe"), ("rmi", NAME)):
             subprocess.run([*client, *arguments, "--force"], capture_output=True, check=False)
@@ -73,7 +73,10 @@ def test_archive_that_either_store_loads_is_loaded(variant: str, lab: Lab) -> No
     content, node = variants()[variant], docker(lab["m1"].socket)
     theirs = {it: text_in_engine(engine(lab, it), content) for it in STORES}
     print(variant, theirs)  # noqa: T201
-    assert TEXT in theirs.values()
+    if variant == "nested indexes":  # Docker 26 loads it, but cannot create a container from it
+        assert theirs["containerd"].startswith("create: ")
+    else:
+        assert TEXT in theirs.values()
     for load in (node, [str(HIVEWIRE), "-H", f"unix://{lab['m1'].socket}"]):
         assert text_on_node(lab["m1"], load, content) == TEXT
 
