@@ -31,9 +31,9 @@ def start(layout: Layout, command: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=pipe)
 
 
-def restore(layout: Layout, name: str) -> bool:
+def restore(layout: Layout, name: str, archive: bytes = ARCHIVE) -> bool:
     with start(layout, f"restore {name} --node w1 --force") as client:
-        client.communicate(ARCHIVE)
+        client.communicate(archive)
     return client.returncode == 0
 
 
@@ -77,13 +77,14 @@ def test_export_fails_if_its_node_is_killed(cluster: Layout) -> None:
     assert b"The file is unusable" in errors
 
 
-def test_export_from_another_node_names_the_file_that_changed(cluster: Layout) -> None:
+def test_export_from_another_node_has_a_file_that_changed_on_the_way(cluster: Layout) -> None:
     wait_until("a restore succeeds", lambda: restore(cluster, "busy"))
-    rows = data_directory(cluster.data_root(cluster.node("w1")), "busy") / "rows"
+    root = cluster.data_root(cluster.node("w1"))
     with start(cluster, "export busy") as client:
         assert client.stdout
-        assert client.stdout.read(1)
-        rows.write_bytes(ROWS.upper())
-        _, errors = client.communicate()
-    assert client.returncode == 1
-    assert b"changed during the export, such as '/rows'" in errors
+        first = client.stdout.read(1)
+        (data_directory(root, "busy") / "rows").write_bytes(ROWS.upper())
+        exported = first + client.stdout.read()
+    assert client.returncode == 0
+    assert restore(cluster, "copy", exported)
+    assert (data_directory(root, "copy") / "rows").read_bytes() == ROWS.upper()
