@@ -1,6 +1,7 @@
 """Clients that keep their connections, send requests without pause, and record each result."""
 
 import http.client
+import json
 import re
 import socket
 import ssl
@@ -100,10 +101,34 @@ def chromium(url: str, node: str, profile: Path) -> list[str]:
         *("chromium", "--headless", "--no-sandbox", "--disable-gpu", "--no-proxy-server"),
         *("--remote-debugging-port=0", "--enable-logging=stderr", "--ignore-certificate-errors"),
         "--disable-background-networking",
+        f"--log-net-log={profile}.json",
         f"--host-resolver-rules=MAP *.test {node}, MAP * ~NOTFOUND",
         f"--user-data-dir={profile}",
         url,
     ]
+
+
+def count_goaway_races(profile: Path) -> int:
+    """Return how many requests an exited Chromium has failed itself, without sending them.
+
+    It does so if a GOAWAY arrives after it has chosen the connection, and before it has opened the
+    stream (`SpdySession::TryCreateStream`). No server can prevent that.
+    """
+    written, _, _ = Path(f"{profile}.json").read_bytes().rpartition(b"},\n")  # SIGTERM can cut it
+    log = json.loads(written + b"}]}")
+    types, error = log["constants"]["logEventTypes"], log["constants"]["netError"]["ERR_FAILED"]
+
+    def events(name: str) -> list[dict]:
+        return [it for it in log["events"] if it["type"] == types[name]]
+
+    goaways_ms = [int(it["time"]) for it in events("HTTP2_SESSION_RECV_GOAWAY")]
+    sent = {it["source"]["id"] for it in events("HTTP_TRANSACTION_SEND_REQUEST")}
+    return sum(
+        end["source"]["id"] not in sent
+        and any(int(end["source"]["start_time"]) <= it <= int(end["time"]) for it in goaways_ms)
+        for end in events("REQUEST_ALIVE")
+        if end.get("params", {}).get("net_error") == error
+    )
 
 
 def grpc_loop(hostname: str, node: str, ca: Path) -> list[str]:

@@ -24,6 +24,7 @@ from tests.system.applications.open_clients import (
     HttpsConnection,
     Results,
     chromium,
+    count_goaway_races,
     grpc_loop,
     keep_alive_clients,
     running_client,
@@ -141,7 +142,8 @@ def test_no_request_fails_in_scaling_an_update_and_a_drain(lab: Lab, tmp_path: P
         failures = results.failures()
     for client, found in results.by_client.items():
         logger.info("%s: %d of %d failed", client, len(failures.get(client, ())), len(found))
-    assert failures == {}
+    unsent = ["failed Failed to fetch"] * count_goaway_races(tmp_path / "profile")
+    assert failures == ({f"Chromium {ROUTED}": unsent} if unsent else {})
 
 
 def test_label_selects_the_client_address_and_a_recreated_service_keeps_it(lab: Lab) -> None:
