@@ -313,17 +313,28 @@ async def test_large_transfers_pass_when_one_node_has_smaller_mtu(tmp_path: Path
 async def test_published_ports_use_the_nodes_conntrack_timeouts(
     tmp_path: Path,
 ) -> None:
+    """An idle connection gets the timeout once it has left the flowtable, if there is one."""
+
+    def tune() -> None:
+        netns.write_sysctl("net/netfilter/nf_conntrack_tcp_timeout_established", "600")
+        if Path("/proc/sys", flow_timeout := "net/netfilter/nf_flowtable_tcp_timeout").exists():
+            netns.write_sysctl(flow_timeout, "1")
+
+    def read_entry() -> str:
+        table = Path("/proc/thread-self/net/nf_conntrack").read_text()
+        (entry,) = [line for line in table.splitlines() if f"dport={PUBLISHED} " in line]
+        return entry
+
     async with lab(tmp_path) as made:
         place = made.nodes[1].namespace
-        tuned = "net/netfilter/nf_conntrack_tcp_timeout_established"
-        netns.run_in_namespace(place, lambda: netns.write_sysctl(tuned, "600"))
+        netns.run_in_namespace(place, tune)
         await made.apply(WORLD)
         await made.serve(*WEB)
         async with connection(made.client, underlay(1), PUBLISHED) as (reader, _):
             await reader.readline()
-            tracked = Path("/proc/thread-self/net/nf_conntrack")
-            table = netns.run_in_namespace(place, tracked.read_text)
-    (entry,) = [line for line in table.splitlines() if f"dport={PUBLISHED} " in line]
+            async with asyncio.timeout(20):
+                while "[OFFLOAD]" in (entry := netns.run_in_namespace(place, read_entry)):
+                    await asyncio.sleep(0.2)
     assert "ESTABLISHED" in entry
     assert 590 <= int(entry.split()[4]) <= 600
 
