@@ -15,6 +15,7 @@ from dataplane.driver import port_target, vip_target
 from dataplane.kernel import ipv6, netns
 from dataplane.kernel.counters import KernelMeter
 from dataplane.kernel.driver import KernelDriver
+from dataplane.kernel.names import OFFLOAD_TABLE
 from dataplane.plan import NodePlan, Protocol
 from tests.netns.commands import ip, shell
 from tests.netns.conftest import NEEDS_TUNNELS, ON_ANY_KERNEL
@@ -180,7 +181,9 @@ async def test_ipv6_survives_a_restart_and_external_changes(three: Lab) -> None:
 @ON_ANY_KERNEL
 async def test_last_dual_stack_network_leaves_no_ipv6_state(three: Lab) -> None:
     node, ipv4_only = three.nodes[1], replace(WORLD, is_dual_stack=False).plan(1)
-    show = """nft list tables; ip -6 rule; cat /proc/sys/net/ipv6/conf/*/forwarding
+    # The flowtable, which is for IPv4, appears some time after a plan is applied.
+    show = f"""nft list tables | sed '/{OFFLOAD_TABLE}/d'
+        ip -6 rule; cat /proc/sys/net/ipv6/conf/*/forwarding
         cat /proc/sys/net/ipv6/conf/eth0/accept_ra; ip -6 route show table all | grep -v eth0"""
     before: list[list[str]] = []
     for plan in (NodePlan(), ipv4_only):
