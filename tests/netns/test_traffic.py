@@ -317,8 +317,7 @@ async def test_published_ports_use_the_nodes_conntrack_timeouts(
 
     def tune() -> None:
         netns.write_sysctl("net/netfilter/nf_conntrack_tcp_timeout_established", "600")
-        if Path("/proc/sys", flow_timeout := "net/netfilter/nf_flowtable_tcp_timeout").exists():
-            netns.write_sysctl(flow_timeout, "1")
+        netns.write_sysctl("net/netfilter/nf_flowtable_tcp_timeout", "1")
 
     def read_entry() -> str:
         table = Path("/proc/thread-self/net/nf_conntrack").read_text()
