@@ -227,7 +227,7 @@ SECTIONS: Sections = {
         (
             "Past events that a daemon keeps",
             events.EVENTS_KEPT_MAX,
-            "The list also has the failed tasks in the task history.",
+            "The event list also has the failed tasks in the task history.",
         ),
         (
             "Lines of the log view",
