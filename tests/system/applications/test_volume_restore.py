@@ -82,7 +82,8 @@ def test_export_from_another_node_has_a_file_that_changed_on_the_way(cluster: La
     root = cluster.data_root(cluster.node("w1"))
     with start(cluster, "export busy") as client:
         assert client.stdout
-        first = client.stdout.read(1)
+        first = client.stdout.read(2**20)
+        assert b"rowsrows" in first  # the first pass has read the old content
         (data_directory(root, "busy") / "rows").write_bytes(ROWS.upper())
         exported = first + client.stdout.read()
     assert client.returncode == 0

@@ -26,13 +26,10 @@ def test_port_of_another_program_is_reported(port: int, tmp_path: Path) -> None:
     assert [it.program for it in found if it.port == port] == ["cat"]
 
 
-def test_port_that_the_proxy_opens_during_the_scan_is_not_reported(
-    port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("proxy_has_it", [(False, True), (True, False)], ids=["gains", "loses"])
+def test_port_that_the_proxy_gains_or_loses_during_the_scan_is_not_reported(
+    port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, proxy_has_it: tuple[bool, bool]
 ) -> None:
-    earlier_replies = [frozenset()]
-
-    def proxy_ports(_run_root: Path) -> frozenset[tuple[str, int, int]]:
-        return earlier_replies.pop() if earlier_replies else frozenset({("tcp", port, 4)})
-
-    monkeypatch.setattr(description, "proxy_ports", proxy_ports)
+    replies = (frozenset({("tcp", port, 4)} if it else ()) for it in proxy_has_it)
+    monkeypatch.setattr(description, "proxy_ports", lambda _run_root: next(replies))
     assert port not in {it.port for it in description.listening_ports(tmp_path)}
