@@ -84,7 +84,9 @@ def test_readme_quotes_published_figures() -> None:
     assert f"takes {shown['swarm_vip_remote_request'].ratio:.2f} times" in readme
     assert f"takes {shown['swarm_default_vip_request'].ratio:.1f} times" in readme
     assert f"transfer {shown['swarm_default_vip_bulk'].ratio:.0f} times" in readme
-    assert f"{power_cut.value:.0f} new connections fail, and {power_cut.peer_value:.0f} " in readme
+    assert (
+        f"{power_cut.value:.0f} new connections failed, and {power_cut.peer_value:.0f} " in readme
+    )
 
 
 def test_update_fails_when_metric_is_not_reported() -> None:

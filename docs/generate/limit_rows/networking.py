@@ -1,6 +1,6 @@
 """The limits and timers of networks and policies."""
 
-from cluster.agent.endpoints import gossip_watcher, start_delays
+from cluster.agent.endpoints import gossip_watcher, path_monitor, start_delays
 from cluster.agent.plan import failures, port_conflicts
 from cluster.agent.tasks import dns_watch
 from cluster.api.diagnose import case as diagnosis
@@ -49,6 +49,21 @@ SECTIONS: Sections = {
             diagnosis.REPLICAS_MAX,
             "It skips further ones.",
         ),
+        (
+            "Interval of a tunnel's probes",
+            duration(path_monitor.ROUND_S),
+            (
+                f"It grows with more than {path_monitor.PATHS_PER_ROUND_MIN} tunnels, to "
+                f"{duration(path_monitor.ROUND_S * path_monitor.ROUNDS_PER_CYCLE)} with "
+                f"{path_monitor.PATHS_PER_ROUND_MAX * path_monitor.ROUNDS_PER_CYCLE}. After a "
+                f"missed probe, it is {duration(path_monitor.DOUBTFUL_ROUND_S)}."
+            ),
+        ),
+        (
+            "Missed probes in a row until a tunnel is broken",
+            path_monitor.MISSES,
+            f"It is used again after {path_monitor.REPLIES} replies.",
+        ),
         ("Fewest ports of a long range", port_ranges.RANGE_PORTS_MIN),
         (
             "Devices in a node's flowtable",
@@ -65,6 +80,11 @@ SECTIONS: Sections = {
         ),
     ],
     "Floating addresses": [
+        (
+            "Silence of the holder until another node takes over",
+            duration(election.SILENCE_S + election.PROBES * election.STEP_S),
+            f"Each standby that fails to do so adds {duration(election.RANK_DELAY_S)}.",
+        ),
         (
             "Time for which the kernel keeps an address without the daemon",
             duration(election.LEASE_S),
