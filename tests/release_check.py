@@ -24,7 +24,8 @@ CHECKOUT = Path(__file__).parents[1]
 RECORD = Path(f"deploy/release/checks/{VERSION}.md")
 """Relative to the checkout."""
 STAGES = tuple(release_stages())
-STAGE_LIMIT_S = 45 * 60
+STAGE_LIMIT_S = 90 * 60
+"""Ends a stage that hangs. It leaves room for a host at half the usual speed."""
 PASSED = "passed"
 _MAKE_VARIABLES = ("HIVEWIRE_NO_SKIPS=1", "HIVEWIRE_REAL_DEMO=1")
 _CLEANUP_S = 60
