@@ -64,9 +64,17 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)  # after the selection by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keep every third test, from the second one, if `HIVEWIRE_SHARD` is `2/3`."""
+    """Keep every third file, from the second one, if `HIVEWIRE_SHARD` is `2/3`.
+
+    A file's tests may build on each other, so they are split only if there is no other file.
+    """
     shard, shards = map(int, os.environ.get("HIVEWIRE_SHARD", "1/1").split("/"))
-    items[:] = items[shard - 1 :: shards]
+    files = sorted({it.path for it in items})
+    if len(files) == 1:
+        items[:] = items[shard - 1 :: shards]
+    else:
+        kept = set(files[shard - 1 :: shards])
+        items[:] = [it for it in items if it.path in kept]
 
 
 def pytest_collection_finish() -> None:

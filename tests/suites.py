@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 _PYTEST = ".venv/bin/python -m pytest"
 _COVERAGE = ".venv/bin/coverage"
 _PAGE = "cluster/api/dashboard/page"
+_REGISTRY_REQUESTS = "tests/system/applications/test_registry_requests.py"
 _SHOW_LOGS = "--log-cli-level INFO"
 _MINUTES = "HIVEWIRE_MINUTES=${MINUTES:-30}"
 
@@ -23,7 +24,7 @@ class Suite:
         summary: Description for `make suites`, with the suite's requirements and variables.
         setup: Make targets that install the prerequisites, separated by spaces.
         command: One line for the shell. Variables on make's command line are in its environment.
-        shards: Number of stages in the release check, each of which must fit its time limit.
+        shards: Number of stages in the release check, so that a failure repeats only a part.
     """
 
     summary: str
@@ -53,7 +54,15 @@ RELEASE_SUITES = {
     "applications": Suite(
         "PostgreSQL, nginx, HAProxy, Express and Chromium under faults (root)",
         "setup-applications setup-browser tests/system/applications/express/node_modules",
-        f"{_PYTEST} tests/system/applications -n 3 --dist loadfile --timeout 900",
+        f"{_PYTEST} tests/system/applications -n 3 --dist loadfile --timeout 900 "
+        f"--ignore {_REGISTRY_REQUESTS}",
+        shards=3,
+    ),
+    # Beside other clusters, a manager can respond so late that a node asks the registry instead.
+    "registry-requests": Suite(
+        "The manifests that a stack on seven nodes downloads (root)",
+        "setup-applications",
+        f"{_PYTEST} {_REGISTRY_REQUESTS}",
     ),
     "machines-all": Suite(
         "Installation with SSH and Ansible, and an upgrade under load (root)",

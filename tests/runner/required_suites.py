@@ -40,6 +40,7 @@ REQUIRED_SUITES = {
     ),
     "test-patroni": ("deploy/examples/patroni", "docs/tutorial-postgres.md"),
     "test-real-scenarios": ("tests/simulation/simulator/system",),
+    "test-registry-requests": ("cluster/images/peers",),
     "test-release-files": (
         "deploy/package",
         "deploy/release/build",

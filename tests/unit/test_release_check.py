@@ -1,5 +1,6 @@
 """`make release-check` runs its stages, and its record says what happened."""
 
+import os
 import re
 import subprocess
 import sys
@@ -42,18 +43,25 @@ def test_unknown_suite_fails() -> None:
     assert "invalid suite 'missing'" in done.stderr
 
 
-def test_shards_run_each_test_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def collect(shard: str, *paths: Path) -> list[str]:
+    """Return the IDs of a shard's tests."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", *paths]
+    environment = os.environ | {"HIVEWIRE_SHARD": shard}
+    output = subprocess.check_output(command, cwd=CHECKOUT, env=environment, text=True)
+    return re.findall(r"(?m)^\S+::.+", output)
+
+
+def test_shards_run_each_test_once() -> None:
     stages = [make_target(stage) for stage in STAGES if stage.startswith("vm-rules")]
     commands = subprocess.check_output(["make", "--dry-run", *stages], cwd=CHECKOUT, text=True)
-
-    def collect(shard: str) -> list[str]:
-        monkeypatch.setenv("HIVEWIRE_SHARD", shard)
-        command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", __file__]
-        return re.findall(r"::(\w+)", subprocess.check_output(command, cwd=CHECKOUT, text=True))
-
-    shards = [collect(shard) for shard in re.findall(r"HIVEWIRE_SHARD=(\S+)", commands)]
+    shards = [collect(it, Path(__file__)) for it in re.findall(r"HIVEWIRE_SHARD=(\S+)", commands)]
     assert all(shards)
-    assert sorted(chain(*shards)) == sorted(collect("1/1"))
+    assert sorted(chain(*shards)) == sorted(collect("1/1", Path(__file__)))
+
+
+def test_shards_of_several_files_keep_each_file_whole() -> None:
+    files = [Path(__file__).with_name("test_free_port.py"), Path(__file__)]
+    assert [collect(it, *files) for it in ("1/2", "2/2")] == [collect("1/1", it) for it in files]
 
 
 def read_record(checkout: Path) -> dict[str, list[str]]:
