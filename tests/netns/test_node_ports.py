@@ -333,6 +333,18 @@ async def test_task_sends_from_a_published_port_while_it_is_the_only_backend(sit
                     assert (site.send_from(task, lan, port) == port) == (backends == (task,))
 
 
+async def test_only_backend_gets_its_port_after_nat_has_picked_it_for_the_task(site: Site) -> None:
+    world = replace(WORLD, ports=((Protocol.UDP, HIGH, HIGH),))
+    await site.apply(replace(world, backends=()))
+    site.translate_first(SERVER.node, f"udp sport 1000 masquerade to :{HIGH}")
+    for lan in FAMILIES:
+        site.bind(site.lab.sandbox(SERVER), lan, 1000).sendto(b"", (str(lan(CLIENT)), PEER_PORT))
+        assert site.send_from(SERVER, lan, HIGH) != HIGH
+    await site.apply(world)
+    for lan in FAMILIES:
+        assert site.send_from(SERVER, lan, HIGH) == HIGH
+
+
 async def test_vxlan_port_works_as_a_source_port(site: Site) -> None:
     client = site.bind(site.lab.client, lan6, PEER_PORT)
     for lan in FAMILIES:

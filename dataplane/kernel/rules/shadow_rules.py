@@ -70,34 +70,42 @@ def full(contents: Elements, spare: range) -> str:
     for name in ("needed_ports", "shared_ports"):
         body += _port_sets(name, f"type {_PORT_TYPE}", contents)
     retry: list[str] = []
-    owners: list[str] = []
     record: list[str] = []
     for family in (IPV4, IPV6):
         ip = family.ip
         address = family.address_type
-        name = f"owners_{ip}"
-        body += _port_sets(name, f"type {address} . {_PORT_TYPE}", contents)
+        body += _port_sets(f"owners_{ip}", f"type {address} . {_PORT_TYPE}", contents)
         flows = f"type {address} . {_PORT_TYPE} . {address} . inet_service"
         limits = nft.expiring(_DISPLACED_S, _DISPLACED_MAX)
         body += nft.set_block(f"displaced_{ip}", f"{flows}; {limits}", ())
         retry.append(f"{_flow(family)} @displaced_{ip} goto displace")
-        owners += nft.with_ranges(f"ct original {ip} saddr . {_SOURCE} @{name} accept", name)
         record.append(f"update @displaced_{ip} {{ {_flow(family)} }}")
     check = [
         DROP_MISROUTED,  # a base chain of its own would cost every packet
         "ct state != new accept",
         "iif 0 accept",  # the host's own sockets have their ports anyway
-        *owners,
+        *_accept_owners(),
         *nft.with_ranges(f"{FROM_OUTSIDE} {_SOURCE} @shared_ports accept", "shared_ports"),
         *nft.with_ranges(f"ct status snat {_SOURCE} @needed_ports goto discard", "needed_ports"),
     ]
-    body += nft.chain_block("displace", into_range("masquerade to ", spare))
+    body += nft.chain_block("displace", _displace(spare))
     body += nft.chain_block("discard", [*record, "drop"])
     # The lowest priority for NAT. The kernel skips the chains after the first that translates.
     body += nft.chain_block("retried", retry, "type nat hook postrouting priority -199")
     # All source NAT happens at priority 100, also that of iptables-legacy.
     body += nft.chain_block("translated", check, "type filter hook postrouting priority 101")
     return nft.replace_table(SHADOW_TABLE, body)
+
+
+def _accept_owners() -> Iterator[str]:
+    for ip in (IPV4.ip, IPV6.ip):
+        name = f"owners_{ip}"
+        yield from nft.with_ranges(f"ct original {ip} saddr . {_SOURCE} @{name} accept", name)
+
+
+def _displace(spare: range) -> list[str]:
+    """Return the rules for a recorded flow. Its task may have become the port's owner since."""
+    return [*_accept_owners(), *into_range("masquerade to ", spare)]
 
 
 def _port_sets(name: str, kind: str, contents: Elements) -> list[str]:
@@ -108,7 +116,7 @@ def _port_sets(name: str, kind: str, contents: Elements) -> list[str]:
 
 def spare_port_changes(spare: range) -> list[str]:
     """Return the commands that make the table use other `spare_ports`."""
-    return nft.replace_rules(SHADOW_TABLE, "displace", into_range("masquerade to ", spare))
+    return nft.replace_rules(SHADOW_TABLE, "displace", _displace(spare))
 
 
 def changes(before: Elements, after: Elements) -> Iterator[list[str]]:
