@@ -337,13 +337,17 @@ def load_mounts(directory: Path) -> Sequence[MountPoint]:
         return ()
 
 
+def intact_mounts(directory: Path) -> Sequence[MountPoint]:
+    """Like `load_mounts`, but empty if the file is damaged. A running task must still be served."""
+    with contextlib.suppress(DamagedFileError):
+        return read_json(directory / _MOUNTS, _MountsFile).mounts
+    return ()
+
+
 def device_groups(run_spec: RunSpec, directory: Path) -> list[int]:
     """Return the supplementary groups that a prepared task gets for its devices."""
-    if run_spec.options.devices:
-        with contextlib.suppress(DamagedFileError):  # health checks must still run
-            mounts = read_json(directory / _MOUNTS, _MountsFile).mounts
-            return sorted({it.device.group for it in mounts if it.device and it.device.group})
-    return []
+    mounts = intact_mounts(directory) if run_spec.options.devices else ()
+    return sorted({it.device.group for it in mounts if it.device and it.device.group})
 
 
 def shim_mounts(mounts: Sequence[MountPoint]) -> Mounts:

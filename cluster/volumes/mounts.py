@@ -71,6 +71,8 @@ class MountRequest:
     """Name of the task's stack, if it has one."""
     kept_volumes: Collection[str] = ()
     """The anonymous volumes among `mounts` that belong to the task's replica."""
+    prepared: Sequence[MountPoint] = ()
+    """The result of `TaskMounts.prepare`, for a task that starts or runs."""
 
 
 class TaskMounts:
@@ -204,6 +206,7 @@ class TaskMounts:
     async def _sources(self, request: MountRequest) -> list[Source]:
         """Return the host paths of a task's bind mounts and named volumes."""
         sources: list[Source] = []
+        mounted_paths = {it.target: it.source for it in request.prepared}
         for mount in request.mounts:
             has_file_system = False
             if mount.kind is MountKind.VOLUME and mount.source:
@@ -220,6 +223,7 @@ class TaskMounts:
                 is_bound=mount.target in request.bound_targets,
                 is_volume_directory=is_in(path, str(self._store.docker_root)),
                 is_mounted_on_demand=has_file_system,
+                mounted_path=mounted_paths.get(normpath(mount.target), ""),
             )
             sources.append(source)
             if mount.is_recursive:
@@ -340,6 +344,13 @@ def redirected(source: str, docker_root: Path) -> Path:
     if requested.is_relative_to(DOCKER_ROOT):
         return docker_root / requested.relative_to(DOCKER_ROOT)
     return requested
+
+
+async def declared_path(store: VolumeStore, source: str) -> str:
+    """Return the host path of a volume or of a bind mount's source, with its symlinks."""
+    if source.startswith("/"):
+        return str(redirected(source, store.docker_root))
+    return await store.source_path(source, {})
 
 
 def _volume_request(mount: Mount, slot: str, stack: str) -> VolumeRequest:

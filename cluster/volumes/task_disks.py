@@ -74,6 +74,8 @@ class Source:
     """Whether the path is a volume's own directory. The catalog protects it in the data root."""
     is_mounted_on_demand: bool = False
     """Whether the node mounts a file system at the path, such as NFS, only while tasks use it."""
+    mounted_path: str = ""
+    """Where the path led when the task's mounts were prepared, or "" before that."""
 
 
 @dataclass(slots=True)
@@ -147,6 +149,15 @@ class TaskDisks:
             user.has_just_ended = any(it.is_bound for it in user.sources)
             if user.has_just_ended:
                 self._changed.set()
+
+    def mounted_paths(self, path: str) -> set[str]:
+        """Return what the running tasks have mounted for a `Source.path`, without symlinks.
+
+        They keep those directories if a link in the path is changed or removed.
+        """
+        running = (it for it in self._users.values() if it.expires_at == math.inf)
+        sources = (source for user in running for source in user.sources)
+        return {it.mounted_path for it in sources if it.path == path and it.mounted_path}
 
     def report_server_down(self, mount_point: str, service: str) -> None:
         """Report that a volume of a service was not mounted, because its server is down."""

@@ -6,7 +6,7 @@ See `cluster.volumes.restore_staging` for the files.
 
 import asyncio
 import errno
-from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import product
@@ -35,7 +35,7 @@ from cluster.model.restore import Restore, RestoredCopy, kept_name
 from cluster.model.volume import is_system_path
 from cluster.volumes import restore_staging
 from cluster.volumes.catalog import Volume
-from cluster.volumes.mounts import redirected
+from cluster.volumes.mounts import declared_path
 from cluster.volumes.path_aliases import certain_aliases_of
 
 COPIES_PATH = "/hivewire/restored-copies"
@@ -147,13 +147,13 @@ async def _overlapping(backend: LocalNode, path: str, others: Sequence[str]) -> 
     """Return the volumes and host paths that lead to a real path, into it, or to a parent of it."""
     if not others:
         return ()
-    real_paths = {it: await _real_path(backend, it) for it in others}
+    real_paths = [(it, real) for it in others for real in await _real_paths(backend, it)]
     volumes = await backend.volumes.storage.locate(backend.volumes.docker_root / "volumes")
     return await asyncio.to_thread(_compare, path, real_paths, volumes.path)
 
 
-def _compare(path: str, real_paths: Mapping[str, str], all_volumes: str) -> tuple[str, ...]:
-    """Return the keys of the `real_paths` that share files with a real path.
+def _compare(path: str, real_paths: Iterable[tuple[str, str]], all_volumes: str) -> tuple[str, ...]:
+    """Return the sources that share files with a real path, given pairs of a source and its own.
 
     A parent that many programs share, such as the directory `all_volumes`, is only a view, as
     monitoring and backup agents have it.
@@ -162,32 +162,29 @@ def _compare(path: str, real_paths: Mapping[str, str], all_volumes: str) -> tupl
     own_names = certain_aliases_of(path, mountinfo)
     views = certain_aliases_of(all_volumes, mountinfo) if is_within(path, all_volumes) else []
     found = []
-    for other, real in real_paths.items():
-        if not real:
-            continue
+    for other, real in real_paths:
         is_view = any(is_shared_directory(it) or is_system_path(it) for it in (other, real))
         is_view = is_view or any(is_within(it, real) for it in views)
         pairs = product(own_names, certain_aliases_of(real, mountinfo))
         if any(is_within(it, own) or (is_within(own, it) and not is_view) for own, it in pairs):
             found.append(other)
-    return tuple(found)
+    return tuple(dict.fromkeys(found))
 
 
-async def _real_path(backend: LocalNode, source: str) -> str:
-    """Return where a volume or host path leads, or "" if this node cannot mount it."""
-    store = backend.volumes
+async def _real_paths(backend: LocalNode, source: str) -> set[str]:
+    """Return where a volume or host path leads now, and where it led when running tasks started."""
+    store, found = backend.volumes, set[str]()
     try:
-        if source.startswith("/"):
-            path = str(redirected(source, store.docker_root))
-        else:
-            path = await store.source_path((await store.find(source)).name, {})
-        return (await store.storage.locate(path)).path
+        name = source if source.startswith("/") else (await store.find(source)).name
+        path = await declared_path(store, name)
+        found |= store.disks.mounted_paths(path)
+        found.add((await store.storage.locate(path)).path)
     except NotFoundError:
-        return ""
+        pass
     except OSError as error:
-        if error.errno == errno.ELOOP:
-            return ""
-        raise
+        if error.errno != errno.ELOOP:
+            raise
+    return found
 
 
 async def _check_volume(backend: LocalNode, copy: CopyRequest, directory: Path) -> Target:

@@ -33,7 +33,7 @@ from cluster.model.task import Task, is_standalone, task_name
 from cluster.model.templates import expand, is_template, values_of
 from cluster.model.volume import mounts_of
 from cluster.runtime.base import PauseError
-from cluster.volumes.mounts import redirected
+from cluster.volumes.mounts import declared_path
 
 PAUSE_PATH = "/hivewire/task-pauses"
 EXCUSE_MARGIN_S = 5.0
@@ -153,7 +153,7 @@ class _Writers:
     def __init__(self, backend: LocalNode, sources: Sequence[str]) -> None:
         self._backend = backend
         self._sources = sources
-        self._places: dict[str, PurePosixPath] = {}
+        self._places: dict[str, list[PurePosixPath]] = {}
         self.names: dict[str, str] = {}
         """The name of each writer that was found, by its ID."""
 
@@ -162,10 +162,11 @@ class _Writers:
         if not self._sources:
             return {}
         local = require_agent(self._backend).local_tasks()
-        wanted = [await self._place(it) for it in self._sources]
+        wanted = [(await self._places_of(it))[0] for it in self._sources]
         found: dict[TaskId, tuple[int, float]] = {}
         for task in local.assignment.tasks.values():
-            written = [await self._place(it) for it in self._written(task, local.volumes(task.id))]
+            sources = self._written(task, local.volumes(task.id))
+            written = [place for it in sources for place in await self._places_of(it)]
             if any(a.is_relative_to(b) or b.is_relative_to(a) for a in wanted for b in written):
                 self.names[task.id] = task_name(task)
                 started_at = local.containers.history(task.id).started_at
@@ -187,17 +188,15 @@ class _Writers:
         sources |= {it[0] for path, it in volumes.items() if PurePosixPath(path) not in read_only}
         return {it for it in sources if not is_system_source(it)}
 
-    async def _place(self, source: str) -> PurePosixPath:
-        """Return the host path of a source without symlinks, or else the source itself."""
+    async def _places_of(self, source: str) -> list[PurePosixPath]:
+        """Return where a source leads now, followed by what running tasks have mounted for it."""
         if source not in self._places:
-            volumes, place = self._backend.volumes, source
+            volumes, place, mounted = self._backend.volumes, source, set[str]()
             with suppress(ClusterError, OSError):  # another task's volume or disk may be missing
-                if source.startswith("/"):
-                    place = str(redirected(source, volumes.docker_root))
-                else:
-                    place = await volumes.source_path(source, {})
+                place = await declared_path(volumes, source)
+                mounted = volumes.disks.mounted_paths(place)
                 place = (await volumes.storage.locate(place)).path
-            self._places[source] = PurePosixPath(place)
+            self._places[source] = [PurePosixPath(it) for it in (place, *mounted)]
         return self._places[source]
 
 

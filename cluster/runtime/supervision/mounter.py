@@ -121,7 +121,7 @@ class Mounter:
             if run_spec.task_id in self._standbys:
                 await self.prepare(replace(run_spec, is_standby=False), directory)
             if self._mounts is not None:
-                await self._mounts.begin(_mount_request(run_spec))
+                await self._mounts.begin(_prepared_request(run_spec, directory))
         except (ClusterError, OSError) as error:
             if run_spec.bound_targets:
                 raise_if_storage_may_return(error)
@@ -166,7 +166,7 @@ class Mounter:
         try:
             await self._mounts.keep(_mount_request(run_spec))
             if shim_pid(directory):
-                await self._mounts.resume(_mount_request(run_spec))
+                await self._mounts.resume(_prepared_request(run_spec, directory))
         except (ClusterError, OSError) as error:
             raise TaskRuntimeError(f"failed to keep the task's volumes: {error}") from error
         finally:
@@ -177,7 +177,7 @@ class Mounter:
         """Watch the disks of a task that an earlier daemon has started."""
         if self._mounts is not None:
             with contextlib.suppress(ClusterError, OSError):  # the volumes report their own fault
-                await self._mounts.resume(_mount_request(run_spec))
+                await self._mounts.resume(_prepared_request(run_spec, directory))
             if not shim_pid(directory):  # it has exited meanwhile
                 self._mounts.end(run_spec.task_id)
 
@@ -212,6 +212,10 @@ def _mount_request(run_spec: RunSpec) -> MountRequest:
         run_spec.stack,
         run_spec.kept_volumes,
     )
+
+
+def _prepared_request(run_spec: RunSpec, directory: Path) -> MountRequest:
+    return replace(_mount_request(run_spec), prepared=prepare.intact_mounts(directory))
 
 
 def _with_tun(run_spec: RunSpec) -> Sequence[Mount]:
