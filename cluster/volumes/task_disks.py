@@ -77,6 +77,11 @@ class Source:
     mounted_path: str = ""
     """Where the path led when the task's mounts were prepared, or "" before that."""
 
+    @property
+    def used_path(self) -> str:
+        """The directory that the task has, which stays the same if a link in `path` changes."""
+        return self.mounted_path or self.path
+
 
 @dataclass(slots=True)
 class _User:
@@ -150,14 +155,15 @@ class TaskDisks:
             if user.has_just_ended:
                 self._changed.set()
 
-    def mounted_paths(self, path: str) -> set[str]:
-        """Return what the running tasks have mounted for a `Source.path`, without symlinks.
-
-        They keep those directories if a link in the path is changed or removed.
-        """
-        running = (it for it in self._users.values() if it.expires_at == math.inf)
-        sources = (source for user in running for source in user.sources)
-        return {it.mounted_path for it in sources if it.path == path and it.mounted_path}
+    def mounted(self, path: str) -> dict[str, Source]:
+        """Return the mount of a `Source.path` in each running task that has one, by task ID."""
+        return {
+            task: source
+            for task, user in self._users.items()
+            if user.expires_at == math.inf
+            for source in sorted(user.sources, key=lambda it: it.is_written)
+            if source.path == path
+        }
 
     def report_server_down(self, mount_point: str, service: str) -> None:
         """Report that a volume of a service was not mounted, because its server is down."""
@@ -184,7 +190,7 @@ class TaskDisks:
         """
         if not (source.is_bound and source.is_written) or source.path == "/":
             return []
-        path = source.path
+        path = source.used_path
         with suppress(OSError):  # the check of the directory itself reports it
             path = (await self._storage.locate(path)).path
         disks = {it.point for it in read_mounts() if _may_hold_data(it)}
@@ -299,7 +305,7 @@ class TaskDisks:
 
     async def _check(self, user: _User, source: Source, records: Records) -> dict[str, DiskRecord]:
         try:
-            location = user.locations[source.path] = await self._storage.locate(source.path)
+            location = user.locations[source.path] = await self._storage.locate(source.used_path)
             found = await self._verify(source, location, records)
         except DiskUnavailableError as error:
             self._refusals[source.path] = (error.kind, error.disk)

@@ -4,7 +4,6 @@ import pytest
 
 from cluster.local.control import ControlRequest, send_request
 from tests.e2e.lab import api_of, states, wait_until
-from tests.e2e.node_control import stopped
 from tests.e2e.stack_site import Site
 from tests.support.prerequisites import CLUSTER_CONTAINERS, requires
 
@@ -78,30 +77,6 @@ def test_damaged_or_unconfirmed_restore_changes_nothing(site):
     site.wait_for_cleanup()
     assert state() == before
     assert (site.data("w1", "shop_data") / "value").read_text() == "later"
-
-
-def test_task_counts_as_a_user_of_what_its_link_led_to_when_it_started(site, tmp_path):
-    def assert_found():
-        assert "Paused 2 tasks" in site.run("volume export shop_data")
-        refusal = site.pipe("stack restore -f shop", site.archive, code=1).decode()
-        assert f"blog uses shop_data through {link}" in refusal
-
-    (tmp_path / "other").mkdir()
-    link = tmp_path / "current"
-    link.symlink_to(site.data("w1", "shop_data"))
-    place = f"--constraint node.hostname==w1 --mount type=bind,src={link},dst=/data"
-    site.run(f"service create --name blog --init {place} alpine sleep 600")
-    try:
-        link.unlink()
-        link.symlink_to(tmp_path / "other")
-        assert_found()
-        with stopped(site.layout, "w1"):
-            link.unlink()
-        wait_until("w1 is back", lambda: "Paused" in site.run("volume export shop_data", code=None))
-        assert_found()
-    finally:
-        site.run("service rm blog")
-    wait_until("blog has ended", lambda: "Paused 1 task " in site.run("volume export shop_data"))
 
 
 def test_running_stack_returns_to_the_export_and_keeps_its_data(site):

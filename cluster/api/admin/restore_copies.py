@@ -9,7 +9,7 @@ import errno
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from itertools import product
+from itertools import groupby, product
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -24,6 +24,7 @@ from cluster.api.http.node_client import NodeApi
 from cluster.api.http.request import json_response, read_typed_body_untrusted
 from cluster.api.http.routes import RouteTable
 from cluster.control.bindings.host_paths import is_shared_directory, is_within
+from cluster.control.restores.plan import UsedStorage
 from cluster.control.volumes.removal import VolumeRemoval
 from cluster.formats.volumes.driver import check_name
 from cluster.formats.volumes.tar_format import SINGLE_FILE
@@ -97,14 +98,14 @@ class Target(msgspec.Struct):
     is_mount_point: bool = False
     stack: str = ""
     """For a volume, the stack that its labels name."""
-    overlapping: tuple[str, ...] = ()
+    overlapping: tuple[UsedStorage, ...] = ()
     """The volumes and paths of the `CheckRequest` that share files with it."""
 
 
 class CheckRequest(msgspec.Struct):
     """The body of a check or an installation."""
 
-    others: tuple[str, ...] = ()
+    others: tuple[UsedStorage, ...] = ()
     """The volume names and host paths to compare with the target."""
 
 
@@ -121,7 +122,7 @@ async def check(backend: LocalNode, request: web.Request) -> web.Response:
 
 
 async def request_check(
-    node: NodeApi, target: str, size_bytes: int = 0, others: Iterable[str] = ()
+    node: NodeApi, target: str, size_bytes: int = 0, others: Iterable[UsedStorage] = ()
 ) -> Target:
     """Have a node `check` a volume or host path, and raise ConflictError if it refuses or hangs."""
     path = CopyRequest("plan", 0, target, size_bytes=size_bytes).path("check")
@@ -143,17 +144,26 @@ async def _check_host_path(backend: LocalNode, copy: CopyRequest, destination: P
     return await _check_path(backend, copy, location)
 
 
-async def _overlapping(backend: LocalNode, path: str, others: Sequence[str]) -> tuple[str, ...]:
+async def _overlapping(
+    backend: LocalNode, path: str, others: Sequence[UsedStorage]
+) -> tuple[UsedStorage, ...]:
     """Return the volumes and host paths that lead to a real path, into it, or to a parent of it."""
     if not others:
         return ()
-    real_paths = [(it, real) for it in others for real in await _real_paths(backend, it)]
+    real_paths: list[tuple[UsedStorage, str]] = []
+    for source, uses in groupby(others, lambda it: it.source):
+        current, mounted = await _real_paths(backend, source)
+        real_paths += (
+            (it, real) for it in uses for real in {current, mounted.get(it.task)} if real
+        )
     volumes = await backend.volumes.storage.locate(backend.volumes.docker_root / "volumes")
     return await asyncio.to_thread(_compare, path, real_paths, volumes.path)
 
 
-def _compare(path: str, real_paths: Iterable[tuple[str, str]], all_volumes: str) -> tuple[str, ...]:
-    """Return the sources that share files with a real path, given pairs of a source and its own.
+def _compare(
+    path: str, real_paths: Iterable[tuple[UsedStorage, str]], all_volumes: str
+) -> tuple[UsedStorage, ...]:
+    """Return the sources in (source, real path) pairs that share files with the real `path`.
 
     A parent that many programs share, such as the directory `all_volumes`, is only a view, as
     monitoring and backup agents have it.
@@ -163,7 +173,7 @@ def _compare(path: str, real_paths: Iterable[tuple[str, str]], all_volumes: str)
     views = certain_aliases_of(all_volumes, mountinfo) if is_within(path, all_volumes) else []
     found = []
     for other, real in real_paths:
-        is_view = any(is_shared_directory(it) or is_system_path(it) for it in (other, real))
+        is_view = any(is_shared_directory(it) or is_system_path(it) for it in (other.source, real))
         is_view = is_view or any(is_within(it, real) for it in views)
         pairs = product(own_names, certain_aliases_of(real, mountinfo))
         if any(is_within(it, own) or (is_within(own, it) and not is_view) for own, it in pairs):
@@ -171,20 +181,23 @@ def _compare(path: str, real_paths: Iterable[tuple[str, str]], all_volumes: str)
     return tuple(dict.fromkeys(found))
 
 
-async def _real_paths(backend: LocalNode, source: str) -> set[str]:
-    """Return where a volume or host path leads now, and where it led when running tasks started."""
-    store, found = backend.volumes, set[str]()
+async def _real_paths(backend: LocalNode, source: str) -> tuple[str, dict[str, str]]:
+    """Return where a volume or host path leads now, and where it led for each running task.
+
+    The first is "" if this node cannot mount it.
+    """
+    store, mounted = backend.volumes, dict[str, str]()
     try:
         name = source if source.startswith("/") else (await store.find(source)).name
         path = await declared_path(store, name)
-        found |= store.disks.mounted_paths(path)
-        found.add((await store.storage.locate(path)).path)
+        mounted = {task: it.mounted_path for task, it in store.disks.mounted(path).items()}
+        return (await store.storage.locate(path)).path, mounted
     except NotFoundError:
-        pass
+        return "", mounted
     except OSError as error:
-        if error.errno != errno.ELOOP:
-            raise
-    return found
+        if error.errno == errno.ELOOP:
+            return "", mounted
+        raise
 
 
 async def _check_volume(backend: LocalNode, copy: CopyRequest, directory: Path) -> Target:
@@ -242,7 +255,7 @@ async def install(backend: LocalNode, request: web.Request) -> web.Response:
         await backend.request_removal(VolumeRemoval(copy.target, move=copy.restore))
         # The scheduler holds back only the tasks that spell the path as the stack does.
         replaced = copy.target if copy.is_host_path else str(destination)
-        for source in await _overlapping(backend, replaced, others):
+        for source, _ in await _overlapping(backend, replaced, others):
             raise ConflictError(f"a task or container is using it through {source}. Stop that")
         kept, name = copy.kept, copy.staging_name
         if copy.is_mount_point:

@@ -9,7 +9,7 @@ Source: `docs/design/volumes.md`.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -37,6 +37,7 @@ from cluster.control.restores.plan import (
     ForeignUse,
     RestoreOptions,
     RestorePlan,
+    UsedStorage,
     check_located,
     foreign_storage,
     foreign_use,
@@ -255,7 +256,7 @@ async def _check_copy(
     manifest: StackManifest,
     copy: RestoredCopy,
     size_bytes: int = 0,
-    others: Sequence[str] = (),
+    others: Sequence[UsedStorage] = (),
 ) -> Target:
     try:
         return await request_check(node, copy.host_path or copy.local_name, size_bytes, others)
@@ -265,7 +266,7 @@ async def _check_copy(
 
 async def _check_foreign_storage(
     backend: StoreLocalAndRemote, snapshot: Snapshot, survey: _Survey
-) -> dict[int, dict[str, ForeignUse]]:
+) -> dict[int, dict[UsedStorage, ForeignUse]]:
     """Have the nodes compare the copies with their `foreign_storage`, and return that."""
     manifest, stack = survey.manifest, survey.options.stack
     foreign = foreign_storage(snapshot, manifest, stack, replace(survey.plan, copies=survey.copies))
@@ -276,9 +277,10 @@ async def _check_foreign_storage(
         target = await _check_copy(node, manifest, copy, others=list(users))
         if target.resolved_path != copy.resolved_path:
             raise ConflictError(_CHANGED)
-        for source in sorted(users.keys() & target.overlapping):
+        for used in sorted(users.keys() & target.overlapping):
+            source = used.source
             storage = copy.target if source == copy.target else f"{copy.target} through {source}"
-            raise foreign_use(manifest.volumes[copy.number], users[source], storage, stack)
+            raise foreign_use(manifest.volumes[copy.number], users[used], storage, stack)
     return foreign
 
 
@@ -369,13 +371,17 @@ async def _commit(backend: StoreLocalAndRemote, survey: _Survey, restore: Restor
     options = replace(survey.options, earlier={it.number: it.node for it in restore.copies})
     local = await read_local_names(backend.images)
 
+    def sources(foreign: Mapping[int, Iterable[UsedStorage]]) -> set[tuple[int, str]]:
+        return {(number, it.source) for number, uses in foreign.items() for it in uses}
+
     def decide(snapshot: Snapshot) -> Decision[None]:
         if plan_restore(snapshot, survey.manifest, options, backend.now()) != survey.plan:
             raise ConflictError("the stack or its nodes have changed during the upload. Try again")
         located = replace(survey.plan, copies=restore.copies)
         check_located(snapshot, survey.manifest, restore.stack, located)
         foreign = foreign_storage(snapshot, survey.manifest, restore.stack, located)
-        if any(uses.keys() - checked.get(number, {}).keys() for number, uses in foreign.items()):
+        # A task that has started since has mounted its source where the check has found it.
+        if sources(foreign) - sources(checked):
             raise ConflictError(_CHANGED)
         changes: list[Change] = [AdvanceRestore(restore.id, RestoreStep.COMMIT)]
         changes += with_images(snapshot, survey.plan.images, local, backend.now())

@@ -8,8 +8,9 @@ Invariant: the second line has no error only if no task could write to the data 
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Annotated
 
@@ -34,6 +35,7 @@ from cluster.model.templates import expand, is_template, values_of
 from cluster.model.volume import mounts_of
 from cluster.runtime.base import PauseError
 from cluster.volumes.mounts import declared_path
+from cluster.volumes.task_disks import Source
 
 PAUSE_PATH = "/hivewire/task-pauses"
 EXCUSE_MARGIN_S = 5.0
@@ -147,13 +149,29 @@ def _failure(cause: str, *, is_busy: bool, is_expired: bool) -> ConflictError:
     return PauseExpiredError(cause) if is_expired else ConflictError(cause)
 
 
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """Where a volume name or host path leads."""
+
+    current: PurePosixPath
+    """The host path without symlinks, or else the source itself."""
+    mounted: Mapping[str, Source]
+    """See `TaskDisks.mounted`."""
+
+    def paths(self, task: TaskId) -> Iterator[PurePosixPath]:
+        """Yield the directories in which a task writes now, or after a restart."""
+        yield self.current
+        if source := self.mounted.get(task):
+            yield PurePosixPath(source.used_path)
+
+
 class _Writers:
     """Finds the tasks and containers that can write to some volumes and host paths."""
 
     def __init__(self, backend: LocalNode, sources: Sequence[str]) -> None:
         self._backend = backend
         self._sources = sources
-        self._places: dict[str, list[PurePosixPath]] = {}
+        self._places: dict[str, _Place] = {}
         self.names: dict[str, str] = {}
         """The name of each writer that was found, by its ID."""
 
@@ -162,11 +180,11 @@ class _Writers:
         if not self._sources:
             return {}
         local = require_agent(self._backend).local_tasks()
-        wanted = [(await self._places_of(it))[0] for it in self._sources]
+        wanted = [(await self._place(it)).current for it in self._sources]
         found: dict[TaskId, tuple[int, float]] = {}
         for task in local.assignment.tasks.values():
             sources = self._written(task, local.volumes(task.id))
-            written = [place for it in sources for place in await self._places_of(it)]
+            written = [path for it in sources for path in (await self._place(it)).paths(task.id)]
             if any(a.is_relative_to(b) or b.is_relative_to(a) for a in wanted for b in written):
                 self.names[task.id] = task_name(task)
                 started_at = local.containers.history(task.id).started_at
@@ -188,15 +206,14 @@ class _Writers:
         sources |= {it[0] for path, it in volumes.items() if PurePosixPath(path) not in read_only}
         return {it for it in sources if not is_system_source(it)}
 
-    async def _places_of(self, source: str) -> list[PurePosixPath]:
-        """Return where a source leads now, followed by what running tasks have mounted for it."""
+    async def _place(self, source: str) -> _Place:
         if source not in self._places:
-            volumes, place, mounted = self._backend.volumes, source, set[str]()
+            volumes, path, mounted = self._backend.volumes, source, dict[str, Source]()
             with suppress(ClusterError, OSError):  # another task's volume or disk may be missing
-                place = await declared_path(volumes, source)
-                mounted = volumes.disks.mounted_paths(place)
-                place = (await volumes.storage.locate(place)).path
-            self._places[source] = [PurePosixPath(it) for it in (place, *mounted)]
+                path = await declared_path(volumes, source)
+                mounted = volumes.disks.mounted(path)
+                path = (await volumes.storage.locate(path)).path
+            self._places[source] = _Place(PurePosixPath(path), mounted)
         return self._places[source]
 
 

@@ -137,9 +137,9 @@ async def _check_unused(backend: StoreLocalAndRemote, node: Node, name: str) -> 
     if not uses or node.description.protocol_level == PREVIOUS_LEVEL:
         return
     target = await request_check(NodeApi(backend, node), name, others=uses)
-    for source in sorted(uses.keys() & target.overlapping):
-        use = uses[source]
-        raise ConflictError(f"{use.user} is using it through {source}. {use.remedy}")
+    for used in sorted(uses.keys() & target.overlapping):
+        use = uses[used]
+        raise ConflictError(f"{use.user} is using it through {used.source}. {use.remedy}")
 
 
 def _labels(

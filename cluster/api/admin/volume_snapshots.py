@@ -199,7 +199,14 @@ async def start_snapshot(
 
 async def _host_path(backend: LocalNode, source: str) -> Path:
     storage = backend.volumes.storage
-    path = Path((await storage.locate(redirected(source, backend.volumes.docker_root))).path)
+    declared = redirected(source, backend.volumes.docker_root)
+    path = Path((await storage.locate(declared)).path)
+    for mount in backend.volumes.disks.mounted(str(declared)).values():
+        if mount.is_written and Path(mount.mounted_path or path) != path:
+            raise ConflictError(
+                f"failed to copy {source}: it leads to {path}, but a running task writes to its "
+                f"earlier target {mount.mounted_path}. Change the link back, or restart that task"
+            )
     data_root = backend.volumes.docker_root.parent
     if path.is_relative_to(data_root) or data_root.is_relative_to(path):
         raise ForbiddenError(f"failed to copy {source}: it overlaps the daemon's own files")

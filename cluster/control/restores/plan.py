@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from posixpath import relpath
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -150,6 +151,14 @@ def check_located(
         )
 
 
+class UsedStorage(NamedTuple):
+    """A volume name or host path, as a service or container spells it."""
+
+    source: str
+    task: str = ""
+    """The ID of a task that may have mounted it, whose node knows where it led at that time."""
+
+
 @dataclass(frozen=True, slots=True)
 class ForeignUse:
     """A service or container outside the stack that mounts a volume or host path."""
@@ -161,7 +170,7 @@ class ForeignUse:
 
 def foreign_storage(
     snapshot: Snapshot, manifest: StackManifest, stack: str, plan: RestorePlan
-) -> dict[int, dict[str, ForeignUse]]:
+) -> dict[int, dict[UsedStorage, ForeignUse]]:
     """Return the volumes and host paths of others that each copy must not overlap.
 
     Only its node can tell where they lead. A stopped user counts too, unless the data is the
@@ -171,7 +180,7 @@ def foreign_storage(
         By the number of the copy, each volume name or path with one of its users.
     """
     is_same_name = manifest.stack == stack
-    found: dict[int, dict[str, ForeignUse]] = {}
+    found: dict[int, dict[UsedStorage, ForeignUse]] = {}
     for copy in plan.copies:
         node = snapshot.nodes.get(copy.node)
         if node is None:
@@ -185,23 +194,25 @@ def foreign_storage(
         if not (is_same_name and copy.number in plan.mounted):
             is_foreign = _foreign_test(snapshot, copy, manifest, stack)
             declared = sorted(_storage_uses(snapshot, copy))
-            uses.update((it, ForeignUse(user)) for it, user in declared if is_foreign(user))
+            uses.update(
+                (UsedStorage(it), ForeignUse(user)) for it, user in declared if is_foreign(user)
+            )
     return found
 
 
-def storage_in_use(snapshot: Snapshot, node: Node) -> dict[str, ForeignUse]:
-    """Return the volumes and host paths that may be mounted on a node, each with one user."""
+def storage_in_use(snapshot: Snapshot, node: Node) -> dict[UsedStorage, ForeignUse]:
+    """Return the volumes and host paths that may be mounted on a node, each with its user."""
     return {
-        source: ForeignUse(task.service_name, _remedy(task))
+        used: ForeignUse(task.service_name, _remedy(task))
         for task in snapshot.tasks.by_node.get(node.id, NO_TASKS).values()
         if may_run(task)
-        for source in _mounted_storage(task, node)
+        for used in _mounted_storage(task, node)
     }
 
 
-def _mounted_storage(task: Task, node: Node) -> set[str]:
+def _mounted_storage(task: Task, node: Node) -> set[UsedStorage]:
     sources = mounted_volumes(task) | {host_path(task, it) for it in task.spec.mounts}
-    return {path_on_node(it, node) for it in sources if it}
+    return {UsedStorage(path_on_node(it, node), task.id) for it in sources if it}
 
 
 def foreign_use(

@@ -7,6 +7,7 @@ import shlex
 import shutil
 from collections.abc import Mapping
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -576,3 +577,16 @@ async def test_private_mount_of_a_user_is_no_part_of_bound_data(
     private = MountEntry("2", "1", "0:2", "/", "/srv/private", "fuse.sshfs", is_of_other_user=True)
     monkeypatch.setattr(task_disks, "read_mounts", lambda: [private])
     assert await node.disks.disks_below(bound("/srv")) == []
+
+
+async def test_adopted_task_has_not_lost_its_files_when_a_link_changes(node: Node) -> None:
+    mount("/srv", "/srv/v1/rows")
+    Path("/srv/v2").mkdir()
+    (link := Path("/srv/current")).symlink_to("v1")
+    source = replace(bound(str(link)), mounted_path="/srv/v1")
+    await node.start(source)
+    link.unlink()
+    link.symlink_to("v2")
+    node.disks.resume("task", "db", [source])
+    assert await node.monitor() == set()
+    assert await node.refusal(bound(str(link))) == (FaultKind.STORAGE_EMPTY, str(link))
