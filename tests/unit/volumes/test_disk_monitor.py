@@ -581,8 +581,8 @@ async def test_private_mount_of_a_user_is_no_part_of_bound_data(
 
 async def test_adopted_task_has_not_lost_its_files_when_a_link_changes(node: Node) -> None:
     mount("/srv", "/srv/v1/rows")
-    Path("/srv/v2").mkdir()
-    (link := Path("/srv/current")).symlink_to("v1")
+    (Path("/srv") / "v2").mkdir()
+    (link := Path("/srv") / "current").symlink_to("v1")
     source = replace(bound(str(link)), mounted_path="/srv/v1")
     await node.start(source)
     link.unlink()
