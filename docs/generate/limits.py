@@ -9,7 +9,7 @@ _INTRODUCTION = """
 # Limits and timers
 
 A request or file beyond a limit is rejected before anything changes, unless the table says
-otherwise. [Performance](performance.md) has the tested size of a cluster.
+otherwise. [Performance](performance.md#scale) covers the size of a cluster.
 """
 
 
