@@ -156,12 +156,15 @@ class TaskDisks:
                 self._changed.set()
 
     def mounted(self, path: str) -> dict[str, Source]:
-        """Return the mount of a `Source.path` in each running task that has one, by task ID."""
+        """Return the mount of a `Source.path` in each running task that has one, by task ID.
+
+        Of a task's several mounts of that path, it is a writable one.
+        """
         return {
             task: source
             for task, user in self._users.items()
             if user.expires_at == math.inf
-            for source in sorted(user.sources, key=lambda it: it.is_written)
+            for source in sorted(user.sources, key=lambda each: each.is_written)
             if source.path == path
         }
 

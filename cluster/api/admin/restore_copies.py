@@ -153,9 +153,8 @@ async def _overlapping(
     real_paths: list[tuple[UsedStorage, str]] = []
     for source, uses in groupby(others, lambda it: it.source):
         current, mounted = await _real_paths(backend, source)
-        real_paths += (
-            (it, real) for it in uses for real in {current, mounted.get(it.task)} if real
-        )
+        for used in uses:
+            real_paths += ((used, it) for it in {current, mounted.get(used.task)} if it)
     volumes = await backend.volumes.storage.locate(backend.volumes.docker_root / "volumes")
     return await asyncio.to_thread(_compare, path, real_paths, volumes.path)
 

@@ -194,9 +194,7 @@ def foreign_storage(
         if not (is_same_name and copy.number in plan.mounted):
             is_foreign = _foreign_test(snapshot, copy, manifest, stack)
             declared = sorted(_storage_uses(snapshot, copy))
-            uses.update(
-                (UsedStorage(it), ForeignUse(user)) for it, user in declared if is_foreign(user)
-            )
+            uses |= {UsedStorage(it): ForeignUse(user) for it, user in declared if is_foreign(user)}
     return found
 
 
