@@ -78,7 +78,10 @@ def test_manager_stops_and_recovers_when_disk_reserve_is_exhausted(layout: Layou
 
     check_node_keeps_running(layout, m2, before)
 
-    # The daemon also starts on a full disk. Its manager waits for free space.
+    # The daemon also starts on a full disk. Its manager waits for free space, unless the state
+    # fits: m1 may have lacked only a few blocks, which another file has released since.
+    for number in range(5):
+        create_large_config(m2, f"outgrown-{number}")
     send_request(layout.control_socket, ControlRequest(command="kill", node="m1"))
     send_request(layout.control_socket, ControlRequest(command="start", node="m1"))
     lab.wait_until("m1 reports the cause", lambda: "No space left on device" in swarm_error())
