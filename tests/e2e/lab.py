@@ -197,6 +197,7 @@ def wait_until[T](
         try:
             if result := condition():
                 return result
+            last = None
         except (ClusterError, OSError) as error:
             last = error
         time.sleep(interval_s or min(max(_PAUSE_S_MIN, waited_s / 5), _PAUSE_S_MAX))
